@@ -53,6 +53,11 @@ class BundlePolicy:
             return decision
         return msgspec.structs.replace(decision, tau=self._best_tau(features, observation))
 
+    def scores(self, observation: Observation) -> NDArray[np.float32]:
+        """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
+        features = self._encoder.encode_one(observation)
+        return self._network.logits(features.state[0], features.candidates[0], features.mask[0])
+
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """The reachable candidates with the highest scores.  Raises NoDecision if a request has none, or a score is not finite."""
         features = self._encoder.encode(raw)

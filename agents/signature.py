@@ -19,6 +19,10 @@ _PURPOSE = b"drlctl bundle\n"
 """Prefix of the signed data, so that a signature of something else is not valid for a bundle."""
 
 
+class UntrustedSigner(InvalidBundle):
+    """A bundle has no signature, or that of a key that is not trusted."""
+
+
 class Signature(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `signature.json`."""
 
@@ -39,10 +43,10 @@ def check_signature(manifest: bytes, path: Path, signers: Collection[str]) -> No
         with (path / SIGNATURE_NAME).open("rb") as file:
             found = msgspec.json.decode(file.read(MAX_SIGNATURE_BYTES), type=Signature)
     except OSError as exc:
-        raise InvalidBundle(f"{path} is not signed ({exc.strerror}): {advice}") from exc
+        raise UntrustedSigner(f"{path} is not signed ({exc.strerror}): {advice}") from exc
     except (msgspec.MsgspecError, ValueError) as exc:
         raise InvalidBundle(f"{path / SIGNATURE_NAME} is no signature: {exc}; {advice}") from exc
     if found.key not in signers:
-        raise InvalidBundle(f"{path} is signed with the key {found.key[:12]}, which is not trusted here: {advice}")
+        raise UntrustedSigner(f"{path} is signed with the key {found.key[:12]}, which is not trusted here: {advice}")
     if not is_signed(_PURPOSE + manifest, found.signature, found.key):
         raise InvalidBundle(f"{path} was changed after it was signed; copy the bundle again")

@@ -18,6 +18,7 @@ from drlctl.commands import (
     fit,
     infer,
     keys,
+    learn,
     levels,
     models,
     node,
@@ -39,7 +40,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 
 GROUPS = {
     "Start here": (demo, doctor),
-    "Train": (profile, train, tune, fit),
+    "Train": (profile, train, tune, learn, fit),
     "Deploy": (up, node, serve, infer, status, keys),
     "Evaluate": (evaluate, report, replay, techniques, levels, video),
     "Models": (models,),

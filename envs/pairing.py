@@ -133,7 +133,7 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
             f" {_again(scenario, profile)}"
         )
     common = msgspec.structs.replace(topology, **tiers)
-    converted = msgspec.structs.replace(_slowed(profile, factors), machines=machines) if factors else profile
+    converted = msgspec.structs.replace(slowed_profile(profile, factors), machines=machines) if factors else profile
     return Pair(msgspec.structs.replace(scenario, topology=common), converted)
 
 
@@ -156,7 +156,7 @@ def _given_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, prof
     return config.full_model_s_for(profile.host_full_model_s)
 
 
-def _slowed(profile: Profile, factors: dict[str, float]) -> Profile:
+def slowed_profile(profile: Profile, factors: dict[str, float]) -> Profile:
     """The profile with all computations on a tier multiplied by its factor."""
     device, edge = factors.get("device", 1.0), factors.get("edge", 1.0)
     difficulty, files = profile.difficulty, profile.files

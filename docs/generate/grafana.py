@@ -59,6 +59,8 @@ PANELS = (
     Panel("Answers of the controller", "reqps", {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"}),
     Panel("Time to decide", "s", {f"{share:.0%} within": _within(share, "drlctl_decision_seconds") for share in (0.5, 0.95)}),
     Panel("Policy in use", "short", {"{{name}} {{digest}}": "drlctl_bundle_info"}),
+    Panel("Cost of a request", "short", {"": f"sum({_rate('drlctl_request_cost_sum')}) / sum({_rate('drlctl_request_cost_count')})"}),
+    Panel("Drift: measured time over expected time", "short", {"{{part}}": "drlctl_drift_ratio"}),
     Panel("Backlog", "s", {"{{name}}": _named("drlctl_node_backlog_seconds")}),
     Panel("Waiting requests", "short", {"{{name}}": _named("drlctl_node_waiting_requests")}),
     Panel("Rate of the link up", "Bps", {"{{name}}": _named("drlctl_node_upstream_bytes_per_second")}),

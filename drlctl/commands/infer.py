@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,6 +13,7 @@ from drlctl.commands.options import InsecureOption, JsonOption, StateOption
 if TYPE_CHECKING:
     import numpy as np
 
+    from drlctl.runtime.messages import Outcome
     from drlctl.system.client import Answer
 
 BAR_CHARS = 40
@@ -51,13 +52,18 @@ def command(
         ),
     ] = None,
     output: Annotated[Path | None, typer.Option(help="File for the answer's tensors, as numpy.savez writes it [default: none].")] = None,
+    rate: Annotated[
+        float | None,
+        typer.Option(min=0.001, help="Send the input so often per second, at random times, with the scenario's deadline [default: once]."),
+    ] = None,
+    count: Annotated[int, typer.Option(min=1, help="With --rate: number of requests.")] = 2000,
     insecure: InsecureOption = False,
     state: StateOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Send a picture or arrays through a running system.
 
-    Prints the answer, the decision and the time of each step.  Exit code 1 if there is no answer.
+    Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
     """
     import msgspec
     import numpy as np
@@ -66,6 +72,9 @@ def command(
     from drlctl.system.client import Client
 
     with Client(address, state, insecure) as client:
+        if rate is not None:
+            _summarise(client.repeat(data, rate, count, index=index, decision=decision, deadline_s=deadline, ink=ink), count, as_json)
+            return
         answer = client.infer(data, index=index, decision=decision, deadline_s=deadline, ink=ink)
     if output is not None and answer.tensors:
         with output.open("wb") as file:
@@ -75,6 +84,29 @@ def command(
     else:
         _show(answer)
     raise typer.Exit(0 if answer.outcome.status == "ok" else 1)
+
+
+def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
+    """Wait for the outcomes or for Ctrl-C, and print their figures."""
+    import contextlib
+
+    import numpy as np
+
+    from drlctl.console.output import ProgressLine, print_json, print_text
+
+    latencies_s, number = [], 0
+    with contextlib.suppress(KeyboardInterrupt), ProgressLine() as progress:
+        for number, outcome in enumerate(outcomes, 1):
+            if outcome.status == "ok":
+                latencies_s.append(outcome.latency_s)
+            progress("sending requests", number / count)
+    p50_s, p95_s = np.quantile(latencies_s or [np.nan], (0.5, 0.95)).tolist()
+    if as_json:
+        print_json({"requests": number, "missed": number - len(latencies_s), "p50_s": p50_s, "p95_s": p95_s})
+    else:
+        latency = f"; latency: median {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms" if latencies_s else ""
+        print_text(f"{number} requests, {number - len(latencies_s)} missed{latency}")
+    raise typer.Exit(0 if latencies_s else 1)
 
 
 def _describe(tensors: Mapping[str, np.ndarray]) -> list[dict[str, object]]:

@@ -11,7 +11,10 @@ import typer
 from drlctl.commands.options import JsonOption
 from drlctl.console.completion import complete_bundle
 
-ROLES = "client: send requests. peer: a node, which passes requests on. controller: decide requests. trainer: start jobs, sign bundles."
+ROLES = (
+    "client: send requests. peer: a node, which passes requests on. controller: decide requests. trainer: start jobs, sign bundles."
+    " learner: offer policies for one scenario."
+)
 FolderOption = Annotated[Path | None, typer.Option("--keys", help="Folder of the keys [default: $DRLCTL_KEYS or ~/.config/drlctl/keys].")]
 
 
@@ -22,6 +25,7 @@ class RoleName(StrEnum):
     PEER = "peer"
     CONTROLLER = "controller"
     TRAINER = "trainer"
+    LEARNER = "learner"
 
 
 app = typer.Typer(
@@ -64,9 +68,8 @@ def show_command(keys: FolderOption = None, as_json: JsonOption = False) -> None
     print_text(f"folder  {ring.folder}")
     if others:
         print_text()
-        print_grid(
-            Grid(header=("name", "roles", "key"), rows=tuple((o.name, ", ".join(o.roles) or "revoked", o.key) for o in others)), wide=True
-        )
+        rows = [(o.name, ", ".join(o.roles).replace("learner", f"learner of {o.scenario}") or "revoked", o.key) for o in others]
+        print_grid(Grid(header=("name", "roles", "key"), rows=tuple(rows)), wide=True)
 
 
 @app.command("allow")
@@ -74,12 +77,13 @@ def allow_command(
     name: Annotated[str, typer.Argument(help="Name of the host or user; for a node that trains, the --name of the node.")],
     key: Annotated[str, typer.Argument(help="Its public key, as `drlctl keys show` prints it there.")],
     role: Annotated[list[RoleName], typer.Option("--role", help=f"May be repeated. {ROLES}")],
+    scenario: Annotated[str, typer.Option(help="With --role learner: the `name` in the scenario's file [default: none].")] = "",
     keys: FolderOption = None,
 ) -> None:
     """Let the holder of a key connect.  Running nodes and controllers notice it at once."""
     from drlctl.runtime.keys.keyring import allow, keys_dir
 
-    allow(keys or keys_dir(), name, key, tuple(each.value for each in role))
+    allow(keys or keys_dir(), name, key, tuple(each.value for each in role), scenario)
 
 
 @app.command("revoke")

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, OwnPolicyOption
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, LearningOption, OwnPolicyOption
 from drlctl.console.completion import complete_bundle
 
 
@@ -25,7 +25,8 @@ def command(
     keys: KeysOption = None,
     insecure: InsecureOption = False,
     http: Annotated[
-        str, typer.Option(help="HOST:PORT of /livez, /readyz, /metrics and /status; port 0 is a free one, '' turns them off.")
+        str,
+        typer.Option(help="HOST:PORT of the live page, /livez, /readyz, /metrics and /status; port 0 is a free one, '' turns them off."),
     ] = "127.0.0.1:0",
     certificate: CertificateOption = None,
     cost_model: Annotated[
@@ -36,6 +37,10 @@ def command(
         float | None,
         typer.Option(min=0.0, help="Age of telemetry, in seconds, from which the fallback decides [default: the scenario's peer timeout]."),
     ] = None,
+    max_drift: Annotated[
+        float, typer.Option(help="Factor between measured and expected times from which the queue price decides; inf for never.")
+    ] = 2.0,
+    learning: LearningOption = None,
     older: Annotated[bool, typer.Option("--older", help="With keys: go back to a policy that is older than the last one in use.")] = False,
     grace: Annotated[float, typer.Option(min=0.0, help="Seconds after SIGTERM in which queued requests are answered.")] = 10.0,
     exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
@@ -62,6 +67,8 @@ def command(
         insecure=insecure,
         cost_models=tuple(cost_model or ()),
         max_age_s=max_age,
+        max_drift=max_drift,
+        learning=learning,
         grace_s=grace,
         exit_with_parent=exit_with_parent,
     )

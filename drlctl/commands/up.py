@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import BundleOption, ModelOption, OwnPolicyOption, ProfileOption, ScenarioArgument, StateOption
+from drlctl.commands.options import BundleOption, LearningOption, ModelOption, OwnPolicyOption, ProfileOption, ScenarioArgument, StateOption
 
 if TYPE_CHECKING:
     from drlctl.envs.pairing import Pair
@@ -25,6 +25,8 @@ def command(
     ] = "",
     policy: OwnPolicyOption = "",
     profile: ProfileOption = None,
+    http: Annotated[str, typer.Option(help="HOST:PORT of the live page; port 0 is a free one.")] = "127.0.0.1:0",
+    learning: LearningOption = None,
     state: StateOption = None,
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
 ) -> None:
@@ -32,7 +34,8 @@ def command(
 
     The policy of the bundle decides each request, or your own.  Without one, the queue price does, or the device computes everything
     if the model has no profile.  The nodes run until Ctrl-C or SIGTERM, and a process that ends before is started again.
-    `drlctl infer` finds them.  When they are ready, their addresses are printed as one JSON line, unless stdout is a terminal.
+    `drlctl infer` finds them, and a live page shows them.  When they are ready, their addresses are printed as one JSON line, unless
+    stdout is a terminal.
     """
     from drlctl.agents.bundle import load_bundle
     from drlctl.console.output import ProgressLine, note
@@ -50,6 +53,8 @@ def command(
     from drlctl.workflows.profiling import scenario_of
 
     configure()
+    if learning is not None and bundle is None:
+        raise typer.BadParameter("a learner improves a trained policy: give --bundle too", param_hint="--learning")
     chosen, path, logs = load_scenario(scenario), state_path(state), (logs or log_dir()).absolute()
     check_unpublished(path)
     trained = load_bundle(bundle) if bundle is not None else None
@@ -69,9 +74,10 @@ def command(
             with ProgressLine() as progress:
                 trained.check_exits(load_manifest(ensure_model(chosen.model, progress=progress)).exit_ends)
         note(f"decisions by {policy or _decider(bundle, controller, pair is not None)}; logs in {logs}")
-        served = bundle or (cost_model if policy else None)
+        served = bundle or (cost_model if policy or not controller else None)
         if served is not None:
-            daemon = stack.enter_context(served_bundle(served, logs, policy))
+            options = ["--http", http, *(["--learning", str(learning)] if learning is not None else [])]
+            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "queue-price"), options))
             controller = str(daemon.ready["address"])
         with ProgressLine() as progress:
             system = stack.enter_context(
@@ -79,7 +85,7 @@ def command(
             )
         for line in chosen.topology.emulation_notice():
             note(line)
-        _print_ready(system, path, logs)
+        _print_ready(system, path, logs, daemon.ready["http"] if daemon is not None else None)
         try:
             until_stopped(Watch(system, daemon))
         finally:
@@ -88,11 +94,13 @@ def command(
         note("stopping")
 
 
-def _print_ready(system: PublishedSystem, state: Path, logs: Path) -> None:
+def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: object) -> None:
     """Tell a user the next command, and a program the addresses."""
     from drlctl.console.output import print_line, print_text
 
     if sys.stdout.isatty():
+        if page:
+            print_text(f"live page: {page}")
         print_text("ready, until Ctrl-C; next, in a second terminal: drlctl infer FILE")
         return
     print_line(
@@ -100,6 +108,7 @@ def _print_ready(system: PublishedSystem, state: Path, logs: Path) -> None:
             "ready": True,
             "scenario": system.state.scenario,
             "addresses": system.state.addresses,
+            "page": page,
             "pids": system.nodes.pids,
             "state": str(state),
             "logs": str(logs),

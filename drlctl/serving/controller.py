@@ -4,6 +4,7 @@
     ... of another model that has a cost model                 the queue price decides         unknown_model
     ... of any other model                                     refused: the device falls back  unknown_model
     ... with the difficulty of other exits than in training    refused: the device falls back  other_difficulty
+    ... of a device whose machines or links have drifted       the corrected rule decides      drift
     ... with stale telemetry                                   the queue price decides         stale_telemetry
     ... on which the network's output is not finite            the queue price decides         non_finite
     ... on which the queue price has no answer either          refused: the device falls back  no_decision
@@ -26,7 +27,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decided, Observation, Refused
 
-Reason = Literal["policy", "unknown_model", "other_difficulty", "stale_telemetry", "non_finite", "no_decision"]
+Reason = Literal["policy", "unknown_model", "other_difficulty", "drift", "stale_telemetry", "non_finite", "no_decision"]
 
 
 class Answer(NamedTuple):
@@ -52,6 +53,44 @@ class LoadedPolicy(NamedTuple):
     max_age_s: float
     """Telemetry of a reachable tier is stale if it is older than this."""
 
+    @property
+    def digest(self) -> str:
+        """Digest of the bundle; empty without one."""
+        return self.bundle.manifest.digest if self.bundle is not None else ""
+
+    def check_successor(self, other: LoadedPolicy) -> None:
+        """Raise InvalidBundle unless `other` may replace this policy.
+
+        It must have the same catalogue, features, difficulty of exits, and taus.  If this one is signed with a trusted key, the other
+        must be too, and must not be older.
+        """
+        if self.bundle is None or other.bundle is None:
+            raise InvalidBundle("a policy of your own is loaded only once: restart the controller to change it")
+        self.bundle.check_successor(other.bundle)
+        other.bundle.check_catalogue(self.bundle.manifest.catalogue_digest)
+        other.bundle.check_decides(self.cost_model)
+
+    def check_candidate(self, other: LoadedPolicy) -> None:
+        """The same for a learner's policy, which must also keep scenario and objective."""
+        self.check_successor(other)
+        assert self.bundle is not None
+        assert other.bundle is not None
+        if differences := other.bundle.other_origin(self.bundle.manifest.provenance.scenario, self.cost_model):
+            raise InvalidBundle(f"{differences[0]}; a learner may change neither scenario nor objective")
+        kept = ("model", "deadline_s", "peer_timeout_s", "expected_error", "similarity")
+        if changed := [name for name in kept if getattr(self.cost_model, name) != getattr(other.cost_model, name)]:
+            raise InvalidBundle(f"the bundle has another {changed[0]}; give the learner the scenario and profile of the bundle in use")
+
+
+class Question(NamedTuple):
+    """An answered observation, with all that is needed to explain the answer."""
+
+    observation: Observation
+    answer: Answer
+    loaded: LoadedPolicy
+    cost_model: CostModel
+    """The policy's own; during drift with the measured speeds."""
+
 
 def prepare(bundle: Bundle, max_age_s: float | None = None) -> LoadedPolicy:
     """Make a bundle ready.  Without `max_age_s`, telemetry is stale after the peer timeout."""
@@ -67,7 +106,7 @@ def prepare_policy(policy: Policy, cost_model: CostModel, max_age_s: float | Non
 
 
 class Controller:
-    """Answers observations with the bundle in use."""
+    """Answers observations with one policy."""
 
     def __init__(self, loaded: LoadedPolicy, others: Sequence[CostModel] = ()) -> None:
         """`others`: cost models of other models than the bundle's, for which the queue price decides."""
@@ -77,7 +116,7 @@ class Controller:
 
     @property
     def loaded(self) -> LoadedPolicy:
-        """The bundle in use."""
+        """Its policy."""
         return self._loaded
 
     @property
@@ -85,26 +124,12 @@ class Controller:
         """The model for which the bundle decides."""
         return self._model
 
-    def swap(self, loaded: LoadedPolicy) -> None:
-        """Decide with another bundle from the next observation on.
-
-        Raises InvalidBundle, and keeps the old one, if the new one was trained with another catalogue, other features, the difficulty of
-        other exits, or other taus; also if the old one is signed with a trusted key, and the new one is not, or is older.
-        """
-        before = self._loaded.bundle
-        if before is None or loaded.bundle is None:
-            raise InvalidBundle("a policy of your own is loaded only once: restart the controller to change it")
-        before.check_successor(loaded.bundle)
-        loaded.bundle.check_catalogue(before.manifest.catalogue_digest)
-        loaded.bundle.check_decides(before.manifest.cost_model)
-        self._loaded = loaded
-
-    def answer(self, observation: Observation) -> Answer:
-        """Decide one request.  Raises nothing for any observation."""
+    def answer(self, observation: Observation, corrected: Policy | None = None) -> Answer:
+        """Decide one request; by the rule `corrected` if the device has drifted.  Raises nothing for any observation."""
         with np.errstate(all="ignore"):  # values that are not finite are handled below
-            return self._answer(observation)
+            return self._answer(observation, corrected)
 
-    def _answer(self, observation: Observation) -> Answer:
+    def _answer(self, observation: Observation, corrected: Policy | None) -> Answer:
         loaded = self._loaded
         if observation.model != self._model:
             return self._foreign(observation)
@@ -112,6 +137,8 @@ class Controller:
         if expected not in (0, got):  # a bundle without difficulty ignores it
             text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
             return Answer(Refused(request_id=observation.request_id, message=text), "other_difficulty")
+        if corrected is not None:
+            return _fall_back(corrected, observation, "drift")
         if _is_stale(observation, loaded.max_age_s):
             return _fall_back(loaded.rule, observation, "stale_telemetry")
         try:

@@ -1,11 +1,12 @@
-"""The controller daemon: sockets, signals and HTTP around `Controller`.
+"""The controller daemon: sockets, signals and HTTP around `Supervisor`.
 
     one thread    poll > up to BATCH messages, each: decode, decide, answer > apply a finished reload > poll
     SIGHUP        a worker thread loads and verifies the bundle; the loop swaps it in between two messages
+    each second   that thread looks for a new bundle of the learner
     SIGTERM       reports not ready, answers queued messages, and stops when there are no more, or after the grace period
     again         stops at once
 
-Signal handlers only set a flag and wake the loop.  Requests are not logged.
+Signal handlers only set a flag and wake the loop.  Requests are not logged; they are recorded only for a learner.
 """
 
 from __future__ import annotations
@@ -15,30 +16,32 @@ import gc
 import logging
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from types import FrameType
+from typing import Literal
 
 import msgspec
 
-from drlctl.agents.bundle import load_bundle
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.errors import DrlctlError, InvalidBundle, MalformedMessage
-from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import ControllerReport, Message, Observation, Ping, Pong, Refused, StatusQuery
+from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.messages import ControllerReport, DeviceReport, Message, Observation, Ping, Pong, Refused, StatusQuery
 from drlctl.runtime.transport.frames import Frame, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen
-from drlctl.serving.controller import Controller, LoadedPolicy, prepare, prepare_policy
+from drlctl.serving.bundle_source import BundleSource
+from drlctl.serving.controller import LoadedPolicy
+from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.metrics import Metrics
-from drlctl.serving.newest import check_newest, remember
+from drlctl.serving.page.routes import page_routes
+from drlctl.serving.recorder import CANDIDATE_NAME, Recorder
+from drlctl.serving.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
@@ -49,8 +52,14 @@ IDLE_S = 0.5
 LIVE_S = 5.0
 """Time without an iteration after which the loop counts as hung: ten idle periods."""
 QUIET_S = 0.5
-"""While stopping: time without messages after which no more are expected.  It is long enough for a peer on a busy host."""
+"""While stopping: time without questions after which no more are expected.  It is long enough for a peer on a busy host."""
 DRAIN_POLL_S = 0.02
+CHECK_S = 1.0
+"""Time between two looks for silent devices and for a learner's bundle."""
+REPORTED_DEVICES = 8
+"""Most drifting devices that `drlctl status` is told about.  /status has all."""
+
+Author = Literal["operator", "learner"]
 
 
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -72,6 +81,10 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """JSON files: cost models of other models than the bundle's, for which the queue price decides."""
     max_age_s: float | None = None
     """Age from which telemetry is stale; None: the scenario's peer timeout."""
+    max_drift: float = MAX_DRIFT
+    """Factor between measured and expected times from which the corrected queue price decides (drlctl/serving/drift.py)."""
+    learning: Path | None = None
+    """Folder that is shared with a learner (drlctl/serving/recorder.py); None: nothing is recorded or learned."""
     grace_s: float = 10.0
     """Longest time from SIGTERM to the exit.  Source: a third of Kubernetes' termination grace period."""
     exit_with_parent: bool = False
@@ -79,6 +92,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def __post_init__(self) -> None:
         check_listen(self.listen, self.insecure, str(self.keys or ""))
+        if not self.max_drift > 1:
+            raise InvalidConfig(f"--max-drift must be a factor above 1, or inf for no limit, got {self.max_drift:g}")
         if self.http:
             self.pages()
 
@@ -95,25 +110,35 @@ class Daemon:
 
         Raises InvalidBundle or InvalidProfile before anything is bound.
         """
-        self._config, self._make_policy = config, make_policy
+        if make_policy is not None and config.learning is not None:
+            raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
+        self._config, self._page = config, ""
+        self._source = BundleSource(config.bundle, config.learning, config.keys, config.older, config.max_age_s, make_policy)
         self.metrics = Metrics(self.ready)
-        self._controller = Controller(self._load(), [load_cost_model(path, self._signers()) for path in config.cost_models])
+        loaded, others = self._source.operators(), [load_cost_model(path, self._source.signers()) for path in config.cost_models]
+        self._recorder = Recorder(config.learning) if config.learning is not None else None
+        self._supervisor = Supervisor(loaded, self.metrics, others, config.max_drift, self._recorder)
+        self._catalogue = decisions_digest(loaded.cost_model.decisions)
         self._waker = Waker()
-        self._loaded: SimpleQueue[LoadedPolicy | DrlctlError] = SimpleQueue()
-        self._loading = False
+        self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
         self._last_reload: dict[str, str] | None = None
         self._stop_at_s: float | None = None
-        self._ticked_at_s = self._heard_at_s = time.monotonic()
-        self._show_bundle()
+        self._ticked_at_s = self._heard_at_s = self._checked_at_s = time.monotonic()
+        self._source.remember(loaded)
 
     def run(self, announce: Callable[[dict[str, object]], None]) -> int:
         """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
         with contextlib.ExitStack() as stack:
             stack.callback(self._waker.close)
+            stack.callback(self._loader.close)
+            if self._recorder is not None:
+                stack.callback(self._recorder.close)
             stack.enter_context(self._signals())
+            page = page_routes(self._supervisor, self.ready)
             router = stack.enter_context(contextlib.closing(stack.enter_context(self._context()).router(self._config.listen)))
-            http = stack.enter_context(contextlib.closing(self._config.pages().serve(self))) if self._config.http else None
+            http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
+            self._page = http.address if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})
@@ -145,10 +170,15 @@ class Daemon:
             **self._identity(),
             "last_reload": self._last_reload,
             "answers": self.metrics.totals(),
+            "drift": msgspec.to_builtins(self._supervisor.drift),
+            "learning": self._supervisor.learning,
         }
 
     def exposition(self) -> bytes:
         """The content of /metrics."""
+        identity = self._identity()
+        self.metrics.bundle(Path(identity["bundle"]).name, identity["model"], identity["digest"], self._catalogue)
+        self.metrics.drift(self._supervisor.drift.values())
         return self.metrics.exposition()
 
     # ------------------------------------------------------------ the loop
@@ -163,8 +193,19 @@ class Daemon:
                 self._stop()
             if self._waker in ready:
                 self._waker.clear()
-                self._reload()
+                if self._reload_wanted:
+                    self._reload_wanted = False
+                    self._loader.submit("operator")
+                self._use_loaded()
             self._serve(router)
+            if self._ticked_at_s - self._checked_at_s >= CHECK_S:
+                self._check()
+
+    def _check(self) -> None:
+        self._checked_at_s = self._ticked_at_s
+        self._supervisor.tick(self._ticked_at_s)
+        if self._config.learning is not None and not self._supervisor.is_testing:
+            self._loader.submit("learner")
 
     def _finished(self) -> bool:
         if self._stop_at_s is None:
@@ -177,7 +218,6 @@ class Daemon:
             received = router.recv()
             if received is None:
                 return
-            self._heard_at_s = self._ticked_at_s
             self._answer(router, *received)
 
     def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
@@ -192,10 +232,13 @@ class Daemon:
             self._refuse(router, peer, message, f"{router.sender.name} needs the role peer here: see `drlctl keys allow`")
         elif isinstance(message, Observation) and not payload.specs:
             started_s = time.perf_counter()
-            answer = self._controller.answer(message)
+            self._heard_at_s = self._ticked_at_s
+            answer = self._supervisor.answer(peer, message, self._ticked_at_s)
             decided_s = time.perf_counter() - started_s
             self._send(router, peer, answer.message)
             self.metrics.decided(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
+        elif isinstance(message, DeviceReport) and not payload.specs:
+            self._supervisor.read(peer, message, self._ticked_at_s)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
@@ -203,6 +246,7 @@ class Daemon:
             self._refuse(router, peer, message, text)
 
     def _report(self, request_id: int) -> ControllerReport:
+        beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}
         return ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
@@ -210,6 +254,9 @@ class Daemon:
             stopping=self._stop_at_s is not None,
             answers=self.metrics.totals(),
             reload_error=self._last_reload["error"] if self._last_reload is not None else "",
+            drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
+            learning=self._supervisor.learning,
+            page=self._page,
         )
 
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
@@ -249,71 +296,58 @@ class Daemon:
             self._stop_at_s = time.monotonic()
             self._waker.wake()
 
-    def _reload(self) -> None:
-        """Use the bundle that the worker has loaded, and start the worker again if that was requested."""
-        with contextlib.suppress(Empty):
-            loaded = self._loaded.get_nowait()
-            self._loading = False
-            self._swap(loaded)
-        if self._reload_wanted and not self._loading:
-            self._reload_wanted, self._loading = False, True
-            threading.Thread(target=self._load_aside, name="reload", daemon=True).start()
+    def _use_loaded(self) -> None:
+        """Use the bundles that the worker has loaded."""
+        while self._loader.done:
+            author, loaded = self._loader.done.popleft()
+            if author == "operator":
+                self._swap(loaded)
+            else:
+                self._offer(loaded)
 
     def _swap(self, loaded: LoadedPolicy | DrlctlError) -> None:
         try:
             if isinstance(loaded, DrlctlError):
                 raise loaded
-            before = self._controller.loaded
-            self._controller.swap(loaded)
+            before = self._supervisor.operators
+            self._supervisor.replace(loaded)
         except DrlctlError as exc:
             self._reloaded("refused", str(exc))
             log.warning("the new bundle is refused, the old one stays in use: %s", exc)
         else:
+            self._source.remember(loaded)
             self._reloaded("ok")
-            self._show_bundle()
             assert before.bundle is not None
             assert loaded.bundle is not None
             for line in loaded.bundle.other_origin(before.bundle.manifest.provenance.scenario, before.cost_model):
                 log.warning("%s", line)
-            log.info("now deciding with bundle %s", loaded.bundle.manifest.digest[:12])
+            log.info("now deciding with bundle %s", loaded.digest[:12])
+
+    def _offer(self, loaded: LoadedPolicy | DrlctlError) -> None:
+        try:
+            if isinstance(loaded, DrlctlError):
+                raise loaded
+            self._supervisor.offer(loaded)
+        except DrlctlError as exc:
+            self._supervisor.refuse(str(exc))
+        else:
+            self._source.remember(loaded, of_learner=True)
 
     def _reloaded(self, result: str, error: str = "") -> None:
         """Set the last reload in /status, and count it."""
         self._last_reload = {"at": datetime.now(UTC).isoformat(timespec="seconds"), "result": result, "error": error}
         self.metrics.reloads[result].inc()
 
-    def _load_aside(self) -> None:
+    def _load_aside(self, author: Author) -> tuple[Author, LoadedPolicy | DrlctlError] | None:
         try:
-            self._loaded.put(self._load())
+            loaded = self._source.operators() if author == "operator" else self._source.new_candidate(self._supervisor.operators)
         except DrlctlError as exc:
-            self._loaded.put(exc)
+            return author, exc
         except Exception as exc:  # noqa: BLE001  # serving goes on with any content of that folder
-            self._loaded.put(InvalidBundle(f"{self._config.bundle} cannot be used: {type(exc).__name__}: {exc}"))
-        self._waker.wake()
-
-    def _load(self) -> LoadedPolicy:
-        if self._make_policy is not None:
-            cost_model = load_cost_model(self._config.bundle, self._signers())
-            return prepare_policy(self._make_policy(cost_model), cost_model, self._config.max_age_s)
-        bundle = load_bundle(self._config.bundle, self._signers())
-        if self._config.keys is not None and not self._config.older:
-            check_newest(self._config.keys, bundle)
-        return prepare(bundle, self._config.max_age_s)
-
-    def _signers(self) -> frozenset[str] | None:
-        """Public keys that may sign bundles; None if the daemon has no keys."""
-        return Keyring(self._config.keys).signers() if self._config.keys is not None else None
-
-    # ------------------------------------------------------------ identity
+            return author, InvalidBundle(f"the {author}'s bundle cannot be used: {type(exc).__name__}: {exc}")
+        return (author, loaded) if loaded is not None else None
 
     def _identity(self) -> dict[str, str]:
-        bundle = self._controller.loaded.bundle
-        digest = bundle.manifest.digest if bundle is not None else ""
-        return {"bundle": str(self._config.bundle), "digest": digest, "model": self._controller.model}
-
-    def _show_bundle(self) -> None:
-        loaded = self._controller.loaded
-        if self._config.keys is not None and loaded.bundle is not None:
-            remember(self._config.keys, loaded.bundle)
-        digest, catalogue = self._identity()["digest"], decisions_digest(loaded.cost_model.decisions)
-        self.metrics.bundle(self._config.bundle.name, self._controller.model, digest, catalogue)
+        loaded, config = self._supervisor.loaded, self._config
+        path = config.bundle if loaded is self._supervisor.operators or config.learning is None else config.learning / CANDIDATE_NAME
+        return {"bundle": str(path), "digest": loaded.digest, "model": loaded.cost_model.model}

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import msgspec
 
 from drlctl.agents.bundle import load_bundle
-from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages import Decision, DeviceReport, Observation
+from drlctl.serving.drift import DriftWatch, log_drift
 
 
 def save_cost_model(cost_model: CostModel, path: Path) -> None:
@@ -30,7 +31,7 @@ def load_cost_model(path: Path, signers: Collection[str] | None = None) -> CostM
     return read_json(path, CostModel, "a cost model", error=InvalidProfile)
 
 
-def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None = None) -> Callable[[Observation], Decision]:
+def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None = None) -> DeviceFallback:
     """The queue price on the cost model in a file or bundle.  `signers` as for `load_bundle`.
 
     If an observation has no usable difficulty, the mean errors are used.  Raises what `load_cost_model` raises, and InvalidProfile for a
@@ -41,11 +42,24 @@ def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None
         raise InvalidProfile(f"{path} is a cost model of {cost_model.model!r}, but the device's first model is {model!r}")
     if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
         raise InvalidProfile(f"{path} has no decision that runs everything on the device, which the fallback needs if the edge is down")
-    rule, num_exits = QueuePrice(cost_model), len(cost_model.difficulty)
+    return DeviceFallback(cost_model)
 
-    def decide(observation: Observation) -> Decision:
-        if len(observation.difficulty) != num_exits:  # it is from another predictor, for other exits
+
+class DeviceFallback(DriftWatch):
+    """The queue price, corrected by the device's own reports."""
+
+    def __init__(self, cost_model: CostModel) -> None:
+        super().__init__(Comparison(cost_model))
+        self._num_exits = len(cost_model.difficulty)
+
+    def __call__(self, observation: Observation) -> Decision:
+        """Decide one request."""
+        if len(observation.difficulty) != self._num_exits:  # it is from another predictor, for other exits
             observation = msgspec.structs.replace(observation, difficulty=())
-        return rule.decide(observation)
+        return self.decide(observation)
 
-    return decide
+    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
+        """Take in a report, and log drift."""
+        before = self.beyond
+        super().read(report, observations, at_s)
+        log_drift(report.name, before, self)

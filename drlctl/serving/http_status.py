@@ -5,12 +5,13 @@ They read what the process's main loop wrote last, and never wait for it.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hmac
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Protocol
 
@@ -31,6 +32,9 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 
 MAX_CONNECTIONS = 200
 """A further connection ends the oldest one, so that silent clients neither use up the daemon's files nor lock others out."""
+
+Routes = Mapping[str, Callable[[Request], Response]]
+"""Path -> the function that makes its page."""
 
 
 class Health(Protocol):
@@ -72,26 +76,26 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
                 f" Or accept the risk with --insecure"
             )
 
-    def serve(self, health: Health) -> HttpStatus:
-        """Serve the pages of `health`."""
+    def serve(self, health: Health, more: Routes | None = None) -> HttpStatus:
+        """Serve the pages of `health`, and `more`."""
         token = read_token(self.keys) if self.keys is not None else ""
         if not token and not is_local(f"http://{self.address}"):
             log.warning("INSECURE: anybody who reaches %s can read the status pages", self.address)
-        return HttpStatus(self.address, health, token, self.certificate)
+        return HttpStatus(self.address, health, token, self.certificate, more)
 
 
 class HttpStatus:
-    """Serves the four pages until closed."""
+    """Serves the pages until closed."""
 
-    def __init__(self, address: str, health: Health, token: str = "", certificate: Path | None = None) -> None:
+    def __init__(self, address: str, health: Health, token: str = "", certificate: Path | None = None, more: Routes | None = None) -> None:
         """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
 
-        `token`: required as `Authorization: Bearer TOKEN` by all pages but /livez and /readyz; empty for none.
+        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but /livez and /readyz; empty for none.
         `certificate`: PEM file with a certificate and its private key, for HTTPS.
         """
         host, port = parse_host_port(address)
         config = uvicorn.Config(
-            _pages(health, token),
+            _pages(health, token, more or {}),
             ssl_certfile=certificate,
             loop="asyncio",
             http="h11",
@@ -153,25 +157,39 @@ class _Listener(socket.socket):
         return accepted
 
 
-def _pages(health: Health, token: str) -> Starlette:
-    pages: dict[str, Callable[[], Response]] = {
-        "/livez": lambda: _health(health.live(), "the main loop hangs"),
-        "/readyz": lambda: _health(health.ready(), "starting, stopping or hanging"),
-        "/metrics": lambda: Response(health.exposition(), media_type=METRICS),
-        "/status": lambda: JSONResponse(health.status()),
+def _pages(health: Health, token: str, more: Routes) -> Starlette:
+    public: Routes = {
+        "/livez": lambda _: _health(health.live(), "the main loop hangs"),
+        "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
+    }
+    pages: Routes = {
+        **public,
+        "/metrics": lambda _: Response(health.exposition(), media_type=METRICS),
+        "/status": lambda _: JSONResponse(health.status()),
+        **more,
     }
 
     async def answer(request: Request) -> Response:
         path = request.url.path
         if path not in pages:
             return PlainTextResponse(f"pages: {', '.join(pages)}\n", 404)
-        given = request.headers.get("authorization", "").encode()
-        if token and path in {"/metrics", "/status"} and not hmac.compare_digest(given, f"Bearer {token}".encode()):
-            headers = {"WWW-Authenticate": "Bearer"}
+        if token and path not in public and not hmac.compare_digest(_given_token(request), token.encode()):
+            headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if path in more else "Bearer"}
             return PlainTextResponse("this page needs the token in http.token in the folder of `drlctl keys`\n", 401, headers)
-        return pages[path]()
+        return pages[path](request)
 
     return Starlette(routes=[Route("/{path:path}", answer)])
+
+
+def _given_token(request: Request) -> bytes:
+    """The bearer token, or the password for which a browser has asked its user; empty without one."""
+    scheme, _, value = request.headers.get("authorization", "").partition(" ")
+    if scheme != "Basic":
+        return value.encode() if scheme == "Bearer" else b""
+    try:
+        return base64.b64decode(value).partition(b":")[2]
+    except ValueError:
+        return b""
 
 
 def _health(good: bool, otherwise: str) -> Response:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Collection, Iterable
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, Summary, generate_latest
+
+from drlctl.runtime.messages import PARTS, Drift
 
 REASONS: dict[tuple[str, str], str] = {
     ("controller", "policy"): "The learned policy decided.",
-    ("fallback", "unknown_model"): "Greedy decided, because the request is for a model of `--cost-model`, not for the bundle's.",
-    ("fallback", "stale_telemetry"): "Greedy decided, because the telemetry of a reachable node is older than `--max-age`.",
-    ("fallback", "non_finite"): "Greedy decided, because the learned policy's network gave a value that is not finite.",
+    ("fallback", "unknown_model"): "The queue price decided, because the request is for a model of `--cost-model`, not for the bundle's.",
+    ("fallback", "drift"): "The queue price decided with measured speeds, because the device's drift is beyond `--max-drift`.",
+    ("fallback", "stale_telemetry"): "The queue price decided, because the telemetry of a reachable node is older than `--max-age`.",
+    ("fallback", "non_finite"): "The queue price decided, because the learned policy's network gave a value that is not finite.",
     ("nobody", "unknown_model"): "Refused, because the controller has no cost model of the request's model.",
     ("nobody", "other_difficulty"): "Refused, because the device predicts errors for other exits than in the bundle's training.",
     ("nobody", "no_decision"): "Refused, because the fallback found no decision either.",
@@ -20,6 +24,7 @@ REASONS: dict[tuple[str, str], str] = {
 DECISION_BUCKETS_S = (2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2, 2e-2, 1e-1)
 
 RELOAD_RESULTS = ("ok", "refused")
+CANDIDATE_RESULTS = ("accepted", "rolled_back", "rejected", "refused")
 
 
 class Metrics:
@@ -46,6 +51,24 @@ class Metrics:
             ("name", "model", "digest", "catalogue"),
             registry=self.registry,
         )
+        cost = "Cost of the requests that devices have reported; wrong answers count with the profile's error rates"
+        self.cost = Summary("drlctl_request_cost", cost, registry=self.registry)
+        drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
+        self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
+        self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
+        self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `--max-drift`", registry=self.registry)
+        tested = "Policies of the learner: kept or rolled back after their trial, rejected in the shadow, or refused untested"
+        candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
+        self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
+        self.drift(())
+
+    def drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
+        """Set the drift, given for each device."""
+        self._devices.set(len(devices))
+        self._drifting.set(sum(any(drift.is_beyond_limit for drift in device) for device in devices))
+        for part in PARTS:
+            ratios = [drift.ratio for device in devices for drift in device if drift.part == part]
+            self._drift.labels(part).set(max(ratios, key=lambda ratio: abs(math.log(ratio)), default=math.nan))
 
     def decided(self, by: str, reason: str, seconds: float) -> None:
         """Count one answer."""

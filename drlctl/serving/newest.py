@@ -1,6 +1,7 @@
 """The newest bundle that controllers have used, so that nobody can bring back an older one, also while no controller runs.
 
-`newest-bundles.json` in the folder of the keyring maps each model to the time at which its bundle was made.
+`newest-bundles.json` in the folder of the keyring maps each model to the time at which its bundle was made.  A learner's
+bundles have an entry of their own, so that the controller can always start with the operator's.
 """
 
 from __future__ import annotations
@@ -17,24 +18,28 @@ log = logging.getLogger(__name__)
 NAME = "newest-bundles.json"
 
 
-def check_newest(keys: Path, bundle: Bundle) -> None:
+def check_newest(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> None:
     """Raise InvalidBundle if a controller has used a newer bundle for this model."""
-    newest, made_at = _read(keys).get(bundle.manifest.cost_model.model, ""), bundle.manifest.provenance.created_at
+    newest, made_at = _read(keys).get(_entry(bundle, of_learner), ""), bundle.manifest.provenance.created_at
     if made_at < newest:
         raise InvalidBundle(
             f"the bundle is from {made_at or 'an unknown time'}, and one from {newest} was in use: `drlctl serve --older` accepts it"
         )
 
 
-def remember(keys: Path, bundle: Bundle) -> None:
+def remember(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> None:
     """The bundle is in use."""
-    known, model = _read(keys), bundle.manifest.cost_model.model
+    known, model = _read(keys), _entry(bundle, of_learner)
     if known.get(model) == bundle.manifest.provenance.created_at:
         return
     try:
         write_json(keys / NAME, known | {model: bundle.manifest.provenance.created_at})
     except OSError as exc:
         log.warning("after a restart, older bundles will be accepted, because %s cannot be written: %s", keys / NAME, exc.strerror)
+
+
+def _entry(bundle: Bundle, of_learner: bool) -> str:
+    return bundle.manifest.cost_model.model + (" (learner)" if of_learner else "")
 
 
 def _read(keys: Path) -> dict[str, str]:

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
 
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, LatencyCounts, Status, StatusReport
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, PARTS, LatencyCounts, Status, StatusReport
 
 EVENTS: dict[str, str] = {
     "decision_timeouts": "The controller did not decide in time, and the fallback did.",
@@ -124,6 +124,13 @@ NODE_METRICS = (
         lambda report: _one(report.telemetry[0].backlog_s),
     ),
     NodeMetric(
+        "drlctl_node_pace_ratio",
+        "gauge",
+        "Recent computing time over the time that the model's manifest predicts; missing while the node is idle",
+        {},
+        lambda report: _one(report.telemetry[0].pace) if report.telemetry[0].pace else (),
+    ),
+    NodeMetric(
         "drlctl_node_model_loaded",
         "gauge",
         "1 for each variant of a model that is in memory",
@@ -180,6 +187,13 @@ NODE_METRICS = (
         lambda report: [
             ((one.model, one.variant, str(one.exit), one.place, one.decided_by, one.status), one.num_requests) for one in report.decisions
         ],
+    ),
+    NodeMetric(
+        "drlctl_device_drift_ratio",
+        "gauge",
+        "Device with `--cost-model` only: measured time over the time that this cost model expects",
+        {"part": PARTS},
+        lambda report: [((drift.part,), drift.ratio) for drift in report.drift],
     ),
     NodeMetric(
         "drlctl_device_latency_seconds",

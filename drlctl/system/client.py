@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,7 +16,7 @@ from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.quality import BOXES
-from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome
+from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.inference import parse_decision, served_model
@@ -75,7 +77,7 @@ class Client:
         with ExitStack() as stack, TemporaryDirectory(prefix="drlctl-") as folder:
             context = stack.enter_context(Context(insecure=insecure))
             running = None if address else find_running(state_path(state))
-            self._deadline_s = max(DEADLINE_S, running.deadline_s) if running else DEADLINE_S
+            self._deadline_s = running.deadline_s if running else DEADLINE_S
             self._session = stack.enter_context(Session(context, running.addresses["device"] if running else address))
             self._status = self._session.status()
             model = served_model(self._status, self._session.address)
@@ -104,7 +106,8 @@ class Client:
         """
         tensors = to_tensors(data, self.manifest, index=index, ink=ink)
         wanted = parse_decision(decision, self.manifest) if decision else None
-        outcome, outputs = self._session.infer_tensors(self.manifest.model, tensors, deadline_s or self._deadline_s, wanted, fresh=fresh)
+        deadline_s = deadline_s or max(DEADLINE_S, self._deadline_s)
+        outcome, outputs = self._session.infer_tensors(self.manifest.model, tensors, deadline_s, wanted, fresh=fresh)
         scores = _most_likely(outputs[0][0], self.manifest.classes) if outcome.prediction is not None and outputs else ()
         objects = find_objects(outputs) if self.manifest.answer == BOXES and outputs else ()
         return Answer(
@@ -116,6 +119,26 @@ class Client:
             emulated=self._status.emulated,
             outcome=outcome,
         )
+
+    def repeat(
+        self,
+        data: Data,
+        rate_per_s: float,
+        count: int,
+        *,
+        index: int = 0,
+        decision: str = "",
+        deadline_s: float | None = None,
+        ink: bool | None = None,
+    ) -> Iterator[Outcome]:
+        """Send the same input `count` times as a Poisson process, and yield the outcomes as they arrive.  No cache answers.
+
+        `deadline_s`: by default that of the running scenario, or else 2 s.  The other arguments and the errors are those of `infer`.
+        """
+        wanted = parse_decision(decision, self.manifest) if decision else None
+        submit = Submit(request_id=0, model=self.manifest.model, deadline_s=deadline_s or self._deadline_s, decision=wanted, fresh=True)
+        gaps_s = (random.expovariate(rate_per_s) for _ in range(count))
+        return self._session.repeat(submit, to_tensors(data, self.manifest, index=index, ink=ink), gaps_s)
 
     def close(self) -> None:
         """Close the connection."""

@@ -33,8 +33,8 @@ def services_of(nodes: RunningNodes, controller: Process | None) -> dict[str, Se
 
     services = {name: node(name) for name in nodes.processes}
     if controller is not None:
-        address = str(controller.ready["address"])
-        services["controller"] = Service(lambda: controller, lambda: controller.restart("--listen", address))
+        address, http = str(controller.ready["address"]), str(controller.ready.get("http") or "").partition("://")[2]
+        services["controller"] = Service(lambda: controller, lambda: controller.restart("--listen", address, "--http", http))
     return services
 
 

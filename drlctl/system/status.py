@@ -101,7 +101,15 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         for name, report in named.items()
         if isinstance(report, ControllerReport) and report.reload_error
     ]
-    return SystemStatus(processes=named, problems=(*down, *lost, *stopping, *refused))
+    return SystemStatus(processes=named, problems=(*down, *lost, *stopping, *refused, *_drifts(named)))
+
+
+def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """Drift from the controller's policy; without a controller, from the fallbacks of the devices."""
+    controllers = [report.drift for report in processes.values() if isinstance(report, ControllerReport)]
+    own = {name: report.drift for name, report in processes.items() if isinstance(report, StatusReport)}
+    devices = [device for known in controllers or [own] for device in known.items()]
+    return [f"drift at {name}: {drift.describe()}" for name, parts in devices for drift in parts if drift.is_beyond_limit]
 
 
 def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:

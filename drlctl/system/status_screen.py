@@ -135,6 +135,7 @@ def _controllers(status: SystemStatus) -> list[str]:
             digest = f" ({report.digest[:SHOWN_DIGITS]})" if report.digest else ""
             answers = ", ".join(f"{number} by {reason}" for reason, number in report.answers.items()) or "no request yet"
             lines += [f"{name}  decides for {report.model} with {report.bundle}{digest}", f"{name}  answers since its start: {answers}"]
+            lines += [f"{name}  {text}" for text in (report.learning, report.page and f"live page: {report.page}") if text]
     if not lines and "controller" not in status.processes:
         lines.append("controller  none was asked; `decided by` shows who decides")
     return lines

@@ -31,6 +31,7 @@ from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages.common import NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import draw_trace
@@ -65,6 +66,14 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte)):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
+
+
+class LinkRange(msgspec.Struct, frozen=True, kw_only=True):
+    """The rates that a link has in a scenario, without the lowest and the highest 2 % of the time."""
+
+    lowest_bytes_per_s: Positive
+    highest_bytes_per_s: Positive
+    delay_s: NotNegative
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
@@ -128,6 +137,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] energy from a table, of all tiers that it has energies of; empty: the device's, from `compute_power` and `radio_power`."""
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
+    link_ranges: tuple[LinkRange, ...] = ()
+    """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -346,6 +357,7 @@ def build_cost_model(
         files=_files(profile, split),
         similarity=_similarity(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
+        link_ranges=(_link_range(topology.uplink, profile.uplink, "uplink"), _link_range(topology.wan, profile.wan, "wan")),
         load_s=_load_s(profile, chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
     )
@@ -425,6 +437,14 @@ def _check_profile(profile: Profile, split: str) -> None:
             sizes += [(measured, 0 if profile.table and not measured else stages), (len(variant.head_s.get(tier, ())), exits)]
         if any(got != expected for got, expected in sizes):
             raise InvalidProfile(f"variant {name!r} does not have {stages} stages, {stages + 1} cuts and {exits} exits on every tier")
+
+
+def _link_range(config: LinkConfig, measured: LinkProfile, link: str) -> LinkRange:
+    if not config.emulated:
+        rate = median_rate(config, measured, link)
+        return LinkRange(lowest_bytes_per_s=rate, highest_bytes_per_s=rate, delay_s=measured.delay_s)
+    lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
+    return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=config.delay_s)
 
 
 def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction: str = "down") -> float:

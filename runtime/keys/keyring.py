@@ -26,9 +26,10 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
 
-Role = Literal["client", "controller", "trainer", "peer"]
+Role = Literal["client", "controller", "trainer", "peer", "learner"]
 """`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs and measurements, and signs bundles.
-`peer`: a node, which passes requests and training messages on, and fetches models."""
+`peer`: a node, which passes requests and training messages on, and fetches models.
+`learner`: signs bundles for one scenario, which a controller tests before it uses them."""
 ROLES: tuple[Role, ...] = get_args(Role)
 
 
@@ -42,6 +43,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """Empty if the key was revoked."""
     is_self: bool = False
     """Whether it is the key of this keyring, which may do everything."""
+    scenario: str = ""
+    """Of a learner: the name of the scenario for which it is trusted."""
 
 
 class Keyring:
@@ -79,6 +82,10 @@ class Keyring:
     def signers(self) -> frozenset[str]:
         """Public keys whose signatures on bundles are trusted: the own one, and those of trainers."""
         return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "trainer" in each.roles)})
+
+    def learners(self, scenario: str) -> frozenset[str]:
+        """Public keys of the learners that are trusted for the scenario of this name."""
+        return frozenset(each.key for each in read_allowed(self.folder) if "learner" in each.roles and each.scenario == scenario)
 
     def _current(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder, also of revoked keys."""
@@ -152,16 +159,18 @@ def read_allowed(folder: Path) -> tuple[Holder, ...]:
     return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig) if path.exists() else ()
 
 
-def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...]) -> None:
+def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...], scenario: str = "") -> None:
     """Allow a key to connect in these roles, in place of its earlier ones. Raises InvalidConfig for an invalid key or a name in use."""
     curve_key(key)
+    if ("learner" in roles) != bool(scenario):
+        raise InvalidConfig("a learner is trusted for one scenario: give --role learner and --scenario NAME together")
     if not name.strip():
         raise InvalidConfig("a key needs a name, by which `drlctl keys revoke` finds it")
     with locked(folder):
         others = [each for each in read_allowed(folder) if each.key != key]
         if any(each.name == name and each.roles for each in others):
             raise InvalidConfig(f"another key has the name {name!r}: revoke it, or give another name")
-        write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles)])
+        write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles, scenario=scenario)])
 
 
 def revoke(folder: Path, name_or_key: str) -> Holder:

@@ -10,6 +10,7 @@ Only durations are compared across hosts.
     common.py               tiers, statuses, value ranges, request ids, tensor specifications
     requests.py             one request, from submission to outcome
     telemetry.py            reports of nodes and links; the observation that a policy decides on
+    feedback.py             ended requests for the controller, and drift
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files
     training_job.py, learning_task.py, computation_aware.py    configuration of a training job
@@ -64,6 +65,7 @@ from drlctl.runtime.messages.control import (
     StatusQuery,
     StatusReport,
 )
+from drlctl.runtime.messages.feedback import PARTS, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import MAX_DIGEST_CHARS, DataSpec, DistilSpec, NetworkSpec, TransferSpec
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.requests import Ack, Breakdown, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
@@ -111,6 +113,7 @@ Message = (
     | Result
     | Failure
     | Outcome
+    | DeviceReport
     | Ping
     | Pong
     | Leaving
@@ -151,6 +154,11 @@ __all__ = [
     "Observation",
     "Breakdown",
     "Outcome",
+    "Ended",
+    "DeviceReport",
+    "Drift",
+    "Part",
+    "PARTS",
     "TensorSpec",
     "DType",
     "Submit",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Status, Tier, check_request_id
+from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
@@ -142,6 +143,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Device only: the ended requests that had a decision."""
     latencies: LatencyCounts | None = None
     """Device only."""
+    drift: tuple[Drift, ...] = ()
+    """Device only: measured times against those of its fallback's cost model."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -159,3 +162,9 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """`by/reason` -> number of answers, as in the metric `drlctl_decisions_total`."""
     reload_error: str = ""
     """Why the last new bundle was refused; empty if it was not."""
+    drift: dict[str, tuple[Drift, ...]] = {}
+    """Name of a device -> its parts that are beyond the limit; of the first few devices that have some."""
+    learning: str = ""
+    """The state of the learner's latest candidate; empty if there was none."""
+    page: str = ""
+    """Address of the live page; empty for none."""

@@ -12,7 +12,8 @@ at once. It looks in the result cache after the decision, because the decision i
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
 unfinished requests fail at once (`peer_lost`), and the nodes above drop them without an answer.
 
-Each client's episode names a controller. Clients without an episode use the device's own.
+Each client's episode names a controller. Clients without an episode use the device's own. Their ended requests are reported to it, and to
+the fallback (runtime/protocol/feedback.py).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from drlctl.runtime.messages import (
     Decided,
     DecidedBy,
     Decision,
+    DeviceReport,
     Failure,
     LinkView,
     Message,
@@ -67,6 +69,7 @@ from drlctl.runtime.protocol.ended_requests import EndedRequests
 from drlctl.runtime.protocol.estimates import PayloadSizes
 from drlctl.runtime.protocol.events import Inspected, Instruction, Received, Send, Undelivered, UseControllers
 from drlctl.runtime.protocol.failover import Failover
+from drlctl.runtime.protocol.feedback import Feedback, ReportReader
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.model_memory import ModelMemory
 from drlctl.runtime.protocol.streams import StreamAnswer, StreamName, Streams
@@ -141,6 +144,8 @@ class DeviceMachine(NodeMachine):
         self._asked: list[tuple[float, int]] = []
         self._arrivals_per_s, self._last_arrival_s = 0.0, -math.inf
         self._ended = EndedRequests()
+        self._reader = fallback if isinstance(fallback, ReportReader) else None
+        self._feedback = Feedback() if controller or self._reader is not None else None
 
     # ------------------------------------------------------------ messages
 
@@ -282,7 +287,8 @@ class DeviceMachine(NodeMachine):
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests."""
         report = super().status(request_id, at_s)
-        return msgspec.structs.replace(report, decisions=self._ended.decisions(), latencies=self._ended.latencies())
+        drift = self._reader.drift if self._reader is not None else ()
+        return msgspec.structs.replace(report, decisions=self._ended.decisions(), latencies=self._ended.latencies(), drift=drift)
 
     # ------------------------------------------------------------ deciding
 
@@ -365,6 +371,8 @@ class DeviceMachine(NodeMachine):
     def _on_undelivered(self, event: Undelivered) -> list[Instruction]:
         if event.target != "controller":
             return super()._on_undelivered(event)
+        if event.request_id < 0:
+            return []  # a report
         self._strikes[self._controller_of(event.request_id)] += 1
         self.counters["undelivered_controller"] += 1
         return self._fall_back(event.request_id, event.at_s)
@@ -375,7 +383,7 @@ class DeviceMachine(NodeMachine):
         return task if isinstance(task, DeviceTask) and task.decision is None and task.observation is not None else None
 
     def _begin(self, task: DeviceTask, decision: Decision, decided_by: DecidedBy, at_s: float) -> list[Instruction]:
-        task.decision, task.decided_by, task.observation = decision, decided_by, None
+        task.decision, task.decided_by = decision, decided_by
         task.decided_at_s = task.ready_at_s = at_s
         p, q = decision.cuts
         end = self.models.of(decision).end(decision)
@@ -576,6 +584,7 @@ class DeviceMachine(NodeMachine):
             handed_over=bool(spans) and spans[0].handed_over,
             handover_bytes=spans[0].handover_bytes if spans else (0, 0),
         )
+        self._keep_for_report(task.request_id, outcome, None if task.num_losses else task.observation)
         return self._to_client(task.peer, outcome, output)
 
     def _energy_joules(self, task: DeviceTask, at_s: float) -> float:
@@ -596,7 +605,20 @@ class DeviceMachine(NodeMachine):
             breakdown=Breakdown(client_s=submit.waited_s),
             tenant=submit.tenant,
         )
+        self._keep_for_report(local_id(self._client(event).number, submit.request_id), outcome, None)
         return self._to_client(event.peer, outcome)
+
+    def _keep_for_report(self, request_id: int, outcome: Outcome, observation: Observation | None) -> None:
+        if self._feedback is not None and outcome.status != "bad_input" and self._controller_of(request_id) == self._controller:
+            self._feedback.add(request_id, outcome, observation)
+
+    def _report(self, feedback: Feedback, at_s: float) -> list[Instruction]:
+        ended, observations = feedback.take(at_s)
+        now = self._self_report.status(0, at_s, {}, self._is_stopping)
+        report = DeviceReport(name=now.name, emulated=now.emulated, nodes=now.telemetry[:3], links=now.links[:2], ended=ended)
+        if self._reader is not None:
+            self._reader.read(report, observations, at_s)
+        return [Send(target="controller", peer=self._controller, frames=to_frames(report))] if self._controller else []
 
     # ------------------------------------------------------------ sending
 
@@ -610,9 +632,9 @@ class DeviceMachine(NodeMachine):
 
     @property
     def next_tick_at_s(self) -> float:
-        """When a Tick is due; also if a controller's answer is overdue."""
+        """When a Tick is due; also if a controller's answer is overdue, and for a report."""
         due = self._asked[0][0] if self._asked else math.inf
-        return min(due, super().next_tick_at_s)
+        return min(due, self._feedback.due_at_s if self._feedback is not None else math.inf, super().next_tick_at_s)
 
     def _on_tick(self, at_s: float) -> list[Instruction]:
         out: list[Instruction] = []
@@ -623,6 +645,8 @@ class DeviceMachine(NodeMachine):
                 self._strikes[self._controller_of(request_id)] += 1
                 self.counters["decision_timeouts"] += 1
                 out.extend(self._fall_back(request_id, at_s))
+        while self._feedback is not None and self._feedback.is_due(at_s):
+            out += self._report(self._feedback, at_s)
         return [*out, *super()._on_tick(at_s)]
 
     def _on_start_episode(self, peer: bytes, start: StartEpisode, at_s: float) -> list[Instruction]:

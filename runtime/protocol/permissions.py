@@ -53,6 +53,7 @@ _FROM_CLIENTS = (Join, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKey
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery),
     "controller": (StatusQuery,),
+    "learner": (StatusQuery,),
     "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery),
     "peer": (Work, Ack, Ping, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery, SetTau, Contribution, Gossip, *_FROM_CLIENTS),
 }

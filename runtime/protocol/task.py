@@ -174,7 +174,7 @@ class DeviceTask(Task):
     """Its delay at arrival, relative to the intended time."""
     deadline_s: float = 0.0
     observation: Observation | None = None
-    """Set while it waits for a decision."""
+    """The observation for its first decision; None if the client decides."""
     asked_at_s: float = 0.0
     decided_at_s: float = 0.0
     decided_by: DecidedBy = "nobody"

@@ -1,0 +1,95 @@
+"""`drlctl learn`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument, TimestepsOption
+from drlctl.console.completion import complete_bundle
+
+if TYPE_CHECKING:
+    from drlctl.serving.recorder import Recorded
+    from drlctl.workflows.learning import Learner
+
+PERIOD_S = 2.0
+"""Time between two looks at the recorded requests."""
+
+
+def command(
+    bundle: Annotated[Path, typer.Option(help="The policy with which the controller was started.", autocompletion=complete_bundle)],
+    learning: Annotated[Path, typer.Option(help="The folder that the controller has as --learning.")],
+    scenario: ScenarioArgument = "congested",
+    profile: ProfileOption = None,
+    keys: Annotated[
+        Path | None, typer.Option(help="Folder of the learner's own key, which signs its policies [default: this user's key, if any].")
+    ] = None,
+    requests: Annotated[int, typer.Option(min=20, help="Number of recent requests from which an update learns.")] = 500,
+    every: Annotated[float, typer.Option(min=1.0, help="Seconds between two updates while there is no drift.")] = 3600.0,
+    n_timesteps: TimestepsOption = None,
+    once: Annotated[bool, typer.Option("--once", help="Make one update now, and stop.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Adapt the policy of a running controller to what it meets.
+
+    When drift lasts, the learner fits the simulator to the recorded requests, trains the policy further, and offers it.  The controller
+    tests it in the shadow and on real requests, and keeps it unless it costs more.  The learner has the lowest priority, and runs
+    until Ctrl-C or SIGTERM.
+    """
+    import os
+    import time
+
+    from drlctl.agents.bundle import load_bundle
+    from drlctl.console.exit_codes import Terminated
+    from drlctl.console.extras import require
+    from drlctl.console.output import note
+    from drlctl.envs.scenario import load_scenario
+    from drlctl.runtime.errors import DrlctlError, InvalidInput
+    from drlctl.runtime.keys.keyring import Keyring, own_key
+    from drlctl.serving.recorder import read_recorded
+
+    chosen, trained, key = load_scenario(scenario), load_bundle(bundle), Keyring(keys).own if keys is not None else own_key()
+    require("train")
+    from drlctl.workflows.learning import Learner, Schedule
+    from drlctl.workflows.profiling import ensure_pair
+
+    learner = Learner(ensure_pair(chosen, trained.manifest.cost_model.model, profile), trained, learning, key, n_timesteps)
+    recorded, schedule = read_recorded(learning, requests), Schedule(requests, every)
+    if once and len(recorded) < requests:
+        raise InvalidInput(f"{learning} has {len(recorded)} requests, expected {requests}: `drlctl serve --learning` records them")
+    os.nice(19)
+    if once:
+        _update(learner, recorded, as_json)
+        return
+    note(f"waiting for drift in the last {requests} requests; {learning} has {len(recorded)} of them so far")
+    try:
+        while True:
+            try:
+                if schedule.is_due(recorded := read_recorded(learning, requests)):
+                    _update(learner, recorded, as_json)
+                    schedule.updated((read_recorded(learning, 1) or recorded)[-1].at_s)
+            except (DrlctlError, OSError) as exc:
+                note(f"no update: {exc}")
+            time.sleep(PERIOD_S)
+    except (KeyboardInterrupt, Terminated):
+        note("stopping")
+
+
+def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
+    """Make one update, and print its result."""
+    from drlctl.console.output import ProgressLine, print_line, print_text
+    from drlctl.workflows.refit import mean_rate_per_s
+
+    with ProgressLine() as progress:
+        fitted, candidate = learner.update(recorded, progress)
+    manifest, rate_per_s = candidate.manifest, mean_rate_per_s(fitted.scenario.workload)
+    hardware, scores = manifest.provenance.hardware, manifest.scores
+    if as_json:
+        print_line({"digest": manifest.digest, "hardware": hardware, "rate_per_s": rate_per_s, "scores": scores})
+        return
+    print_text(f"offered candidate {manifest.digest[:12]}, trained for {rate_per_s:.3g} requests/s and")
+    for line in hardware.describe():
+        print_text(f"  {line}")
+    print_text(f"mean cost per request in the simulator: candidate {scores['learned']:.4f}, queue price {scores['queue-price']:.4f}")

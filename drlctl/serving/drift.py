@@ -1,0 +1,164 @@
+"""Drift: the difference between the machines and links that a device has now, and those that a policy was trained for.
+
+    device, edge, cloud    computing time of requests, against the cost model
+    uplink, wan            round trip of a typical payload at the measured rate and delay, against the range of rates in training
+    latency                whole requests, against their predictions
+
+Each is the median of the last seconds.  While one is beyond the limit, the queue price decides with the measured speeds of the tiers.
+It reads the links from each observation anyway.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Mapping
+
+import msgspec
+import numpy as np
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.envs.cost.comparison import Comparison, Times, plain_state
+from drlctl.envs.cost.model import CostModel, LinkRange
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.messages import PARTS, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
+from drlctl.runtime.messages.feedback import MAX_AMOUNT
+from drlctl.runtime.protocol.connection import PROBE_BYTES
+
+MAX_DRIFT = 2.0
+"""Default limit: a part takes this many times as long as expected, or is this many times as fast."""
+LEAST_SHARE = 0.02
+"""Differences below this share of the deadline are within every limit."""
+RETURN_SHARE = 0.7
+"""Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
+WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
+"""A median is of the samples of this time, but of at least and at most so many."""
+REMEASURE_S, RISK_S = 2.0, 60.0
+"""During drift, an unused tier gets a request this often if the answer will be in time, and this often if it will not."""
+LINK_AGE_S = 30.0
+"""Older measurements of a link do not count."""
+SHORTEST_S = 1e-6
+LINKS: tuple[Part, Part] = ("uplink", "wan")
+
+
+class _Samples:
+    """The recent times of one part."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float, Times]] = deque(maxlen=MAX_SAMPLES)
+        """(ratio, when, times)"""
+
+    def add(self, times: Times, at_s: float) -> None:
+        times = Times(*(min(max(SHORTEST_S, value), MAX_AMOUNT) for value in times))
+        self._samples.append((times.measured_s / times.expected_s, at_s, times))
+        while len(self._samples) > MIN_SAMPLES and self._samples[0][1] < at_s - WINDOW_S:
+            self._samples.popleft()
+
+    def median(self) -> Times | None:
+        return statistics.median_low(self._samples)[2] if len(self._samples) >= MIN_SAMPLES else None
+
+
+class DriftWatch:
+    """The drift of one device from one cost model, and the rule that decides during drift.  Other threads may read `drift` and `rule`."""
+
+    name = "queue-price"
+
+    def __init__(self, comparison: Comparison, limit: float = MAX_DRIFT) -> None:
+        self._comparison, self._model, self._limit = comparison, comparison.cost_model, limit
+        self._samples = {part: _Samples() for part in PARTS}
+        self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
+        self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
+        self._factors = dict.fromkeys(TIERS, 1.0)
+        self._now_s = 0.0
+        self._used_at_s: dict[Part, float] = {}
+        self.rule = QueuePrice(self._model)
+        self.drift: tuple[Drift, ...] = ()
+        """The parts with enough samples."""
+        self.beyond: frozenset[Part] = frozenset()
+        """The parts that are beyond the limit."""
+
+    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
+        """Take in a report.  `observations`: those of its requests, by request id."""
+        self._now_s, is_link_slow = at_s, False
+        reached = report.links[: max(0, len(report.nodes) - 1)]
+        for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
+            if link.age_s < LINK_AGE_S:
+                times = link_times(link, trained, num_bytes)
+                self._samples[part].add(times, at_s)
+                is_link_slow |= times.measured_s > MAX_DRIFT * times.expected_s
+        for ended in report.ended:
+            if ended.request_id in observations and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
+                for part, times in self._comparison.times(observations[ended.request_id], ended).items():
+                    self._samples[part].add(times, at_s)
+                    self._used_at_s[part] = at_s
+        self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
+        self.beyond = frozenset(drift.part for drift in self.drift if drift.is_beyond_limit)
+        self._correct()
+
+    def _judge(self, part: Part, times: Times) -> Drift:
+        share = RETURN_SHARE if part in self.beyond else 1.0
+        is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(self._limit)
+        matters = abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
+        return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_large and matters)
+
+    def _correct(self) -> None:
+        """Give the rule the measured speeds during drift.  That takes milliseconds, so changes of less than a fifth do not count."""
+        ratios = {drift.part: drift.ratio for drift in self.drift if self.beyond}
+        factors = {tier: ratios.get(tier, 1.0) for tier in TIERS}
+        if any(abs(math.log(factors[tier] / self._factors[tier])) > (0.2 if self.beyond else 0.0) for tier in TIERS):
+            self._factors, self.rule = factors, QueuePrice(slowed(self._model, factors))
+
+    def reset(self, seed: int) -> None:
+        """Does nothing, because measurements outlast episodes."""
+
+    def decide(self, observation: Observation) -> Decision:
+        """The rule's decision; during drift now and then one that measures an unused tier.  Raises NoDecision."""
+        for tier in TIERS if self.beyond else ():
+            unused_s = self._now_s - self._used_at_s.setdefault(tier, self._now_s)
+            if unused_s >= REMEASURE_S and (decision := self._using(tier, observation, unused_s >= RISK_S)) is not None:
+                self._used_at_s[tier] = self._now_s
+                return decision
+        return self.rule.decide(observation)
+
+    def _using(self, tier: Tier, observation: Observation, is_overdue: bool) -> Decision | None:
+        """The cheapest decision that uses the tier and leaves a quarter of the deadline; if overdue, any that uses a drifted tier."""
+        raw = plain_state(observation)
+        predicted = self.rule.predictor.run(raw)
+        fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
+        if not (is_overdue and tier in self.beyond):
+            fits &= predicted.latency_s[:, 0] <= 0.75 * observation.deadline_s
+        return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())] if fits.any() else None
+
+
+def link_times(link: LinkView, trained: LinkRange, num_bytes: float) -> Times:
+    """The round trip of a payload, and the nearest one that occurred in training."""
+    measured_s = 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
+    shortest_s, longest_s = (2 * trained.delay_s + num_bytes / rate for rate in (trained.highest_bytes_per_s, trained.lowest_bytes_per_s))
+    return Times(min(max(measured_s, shortest_s), longest_s), measured_s)
+
+
+def slowed(cost_model: CostModel, factors: Mapping[Tier, float]) -> CostModel:
+    """The cost model with the computing times of each tier multiplied by its factor."""
+    times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(cost_model, f"{tier}_s")) for tier in TIERS}
+    files = cost_model.files
+    if files is not None:
+        per_byte = tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s_per_byte, strict=True))
+        files = msgspec.structs.replace(files, decode_s_per_byte=per_byte)
+    return msgspec.structs.replace(cost_model, files=files, **times)
+
+
+def log_drift(device: str, before: frozenset[Part], watch: DriftWatch) -> list[str]:
+    """Log the parts that have crossed the limit, and return a sentence for each.  `before`: those that were beyond it."""
+    sentences = []
+    for drift in watch.drift:
+        if drift.is_beyond_limit != (drift.part in before):
+            text, level = ("drift begins", "warning") if drift.is_beyond_limit else ("drift ends", "info")
+            log_state(text, {"device": device, "part": drift.part, "expected_s": drift.expected_s, "measured_s": drift.measured_s}, level)
+            sentences.append(f"{text} at {device}: {drift.describe()}")
+    return sentences
+
+
+def _typical_bytes(sizes: tuple[float, ...]) -> float:
+    """The median payload, but near the size of a probe, because an idle link is measured with probes."""
+    return min(max(statistics.median([size for size in sizes if size] or [0.0]), PROBE_BYTES), 4 * PROBE_BYTES)

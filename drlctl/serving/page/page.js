@@ -1,0 +1,281 @@
+// Draws the snapshots (snapshot.py) and explanations (explanation.py) of a controller.
+// Devices choose some of the texts, so texts enter the page only as text nodes.
+
+const PARTS = ["device", "uplink", "edge", "wan", "cloud", "other"];
+const ICONS = {
+  device: "M3 8h4l2-3h6l2 3h4v11H3zM12 10a3 3 0 1 0 0 6a3 3 0 1 0 0-6",
+  edge: "M3 4h18v7H3zM3 13h18v7H3zM6 7.5h3M6 16.5h3",
+  cloud: "M7 19a4.5 4.5 0 0 1-.6-9a6 6 0 0 1 11.6 1a4 4 0 0 1 0 8z",
+};
+const SILENT_S = 3;
+
+let snapshot = null;
+let chosenNumber = null;
+let offlineTimer = null;
+
+// ---------------------------------------------------------------- elements and numbers
+
+const find = (selector) => document.querySelector(selector);
+const present = (children) => children.flat().filter(Boolean);
+const fill = (selector, ...children) => find(selector).replaceChildren(...present(children));
+
+function html(tag, classes, ...children) {
+  const element = document.createElement(tag);
+  element.className = classes;
+  element.append(...present(children));
+  return element;
+}
+
+function svg(tag, attributes, ...children) {
+  const element = document.createElementNS(find("svg").namespaceURI, tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+function styled(element, properties) {
+  for (const [name, value] of Object.entries(properties)) element.style.setProperty(`--${name}`, value);
+  return element;
+}
+
+const short = (value) => String(value >= 10 ? Math.round(value) : Number(Number(value).toPrecision(2)));
+const time = (seconds) => (seconds >= 1 ? `${short(seconds)} s` : `${short(Math.round(seconds * 1e4) / 10)} ms`);
+const rate = (bytesPerS) => (bytesPerS >= 125e3 ? `${short(bytesPerS / 125e3)} Mbit/s` : `${short(bytesPerS / 125)} kbit/s`);
+const percent = (share) => `${short(Math.round(share * 1e3) / 10)}%`;
+const price = (cost) => Number(cost).toFixed(cost < 100 ? 3 : 0);
+const clock = (atS) => new Date(atS * 1e3).toLocaleTimeString("en-GB");
+const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+const small = (text) => html("small", "", text);
+const meter = (share) => styled(html("div", "meter"), { share: `${Math.min(share, 1) * 100}%` });
+const choice = ({ place, detail }) => html("span", "", `${place} `, small(detail));
+const notice = (kind, title, text) => html("p", `notice ${kind}`, html("b", "", `${title} `), text);
+
+// ---------------------------------------------------------------- state
+
+function showState(kind, text, notices) {
+  find("#state").className = `pill ${kind}`;
+  if (find("#state").textContent !== text) fill("#state", text);
+  fill("#notices", notices);
+  document.title = `${text} · drlctl`;
+}
+
+function faultOf({ name, silent_s, nodes, links }) {
+  if (silent_s > SILENT_S) return `${name} has not reported for ${time(silent_s)}.`;
+  return links.length >= nodes.length && `${name} does not reach the ${nodes.length > 1 ? "cloud" : "edge"}.`;
+}
+
+function drawState({ devices, drifts, learning, recent }) {
+  const faults = present(devices.map(faultOf));
+  const notices = [
+    faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
+    drifts.length && notice("warn", "Drift.", `${drifts.slice(0, 4).join(" ")} The queue price decides there, with the measured speeds.`),
+    learning && notice("", "Learning.", sentence(learning)),
+  ];
+  if (faults.length) showState("bad", "Fault", notices);
+  else if (!devices.length) showState("warn", "No device", notices);
+  else if (drifts.length) showState("warn", "Drift", notices);
+  else if (recent && recent.num_missed > 0.05 * recent.num_requests) showState("warn", "Missing deadlines", notices);
+  else showState("", "Healthy", notices);
+}
+
+function drawOffline() {
+  document.body.classList.add("offline");
+  const since = snapshot ? ` This is its state at ${clock(snapshot.at_s)}.` : "";
+  showState("bad", "No connection", notice("bad", "The controller does not answer.", `The page keeps trying.${since}`));
+}
+
+// ---------------------------------------------------------------- topology
+
+// The class of a tier or link, and its label.
+function condition(device, part, index) {
+  if (!device.nodes[index]) return ["bad", html("span", "pill", "not reached")];
+  const drift = device.drift.find((each) => each.part === part);
+  if (!drift) return ["", small("speed not measured yet")];
+  const ratio = drift.measured_s / drift.expected_s;
+  const text = ratio > 1 ? `${short(ratio)} times as slow` : `${short(1 / ratio)} times as fast`;
+  const label = html("span", "pill", drift.is_beyond_limit ? text : "no drift");
+  label.title = `measured ${time(drift.measured_s)}, expected ${time(drift.expected_s)}`;
+  return [drift.is_beyond_limit ? "warn" : "", label];
+}
+
+function node(device, tier, index) {
+  const [kind, label] = condition(device, tier, index);
+  const seen = device.nodes[index];
+  return html("div", `node ${kind}`,
+    html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), index ? tier : device.name),
+    html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
+    meter(device.busy[index]),
+    seen && small(`${seen.num_waiting} waiting, ${time(seen.backlog_s)} of work`),
+    label);
+}
+
+function link(device, name, index) {
+  const [kind, label] = condition(device, name, index + 1);
+  const seen = device.nodes[index + 1] && device.links[index];
+  const load = seen ? Math.min(1, device.sent_bytes_per_s[index] / Math.max(1, seen.rate_bytes_per_s)) : 0;
+  return html("div", `link ${kind}`,
+    html("div", "", html("b", "", name), seen && small(`${rate(seen.rate_bytes_per_s)}, delay ${time(seen.delay_s)}`)),
+    styled(html("div", "wire"), { width: `${2 + 14 * load}px` }),
+    html("div", "", seen && small(`${percent(load)} used, ${rate(device.sent_bytes_per_s[index])}`), label));
+}
+
+function drawTopology({ devices }) {
+  const select = find("#device");
+  const device = devices.find(({ name }) => name === select.value) ?? devices[0];
+  if (String([...select.options].map(({ value }) => value)) !== String(devices.map(({ name }) => name))) {
+    fill("#device", devices.map(({ name }) => new Option(name, name, false, name === device.name)));
+  }
+  select.hidden = devices.length < 2;
+  fill("#emulated", device?.emulated && "Speeds or links are emulated");
+  if (!device) return fill("#topology", html("p", "soft", "No device reports. Start one with this controller's address as --controller."));
+  fill("#topology", node(device, "device", 0), link(device, "uplink", 0), node(device, "edge", 1), link(device, "wan", 1), node(device, "cloud", 2));
+}
+
+// ---------------------------------------------------------------- charts
+
+function roundedUp(value) {
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * [1, 2, 3, 4, 6, 8, 10, 20].find((factor) => factor * power >= value);
+}
+
+// `lines`: functions from a point to its value. The axis reaches at least to `least`.
+function chart(id, lines, format, least) {
+  const { points, at_s, step_s, span_s } = snapshot;
+  const { width, height } = find(`#${id} svg`).getBoundingClientRect();
+  const spanS = Math.min(span_s, 60 * Math.ceil((at_s - (points[0]?.at_s ?? at_s - 1)) / 60));
+  const top = roundedUp(Math.max(least, ...lines.flatMap((line) => points.map(line))));
+  const left = 8 + 7 * Math.max(format(top).length, format(top / 2).length);
+  const x = (atS) => width - ((at_s - atS) / spanS) * (width - left);
+  const y = (value) => height - 18 - (value / top) * (height - 26);
+  const path = (line) => points.map((point, index) => {
+    if (line(point) === null) return "";
+    const before = points[index - 1];
+    const isJoined = before && line(before) !== null && point.at_s - before.at_s <= 3 * step_s;
+    return `${isJoined ? "L" : "M"}${x(point.at_s + step_s / 2)} ${y(line(point))}h0`;
+  }).join("");
+  fill(`#${id} svg`,
+    points.filter((point) => point.is_drifting).map((point) =>
+      svg("rect", { x: x(point.at_s), y: y(top), width: x(step_s) - x(0) + 0.5, height: y(0) - y(top) })),
+    [0, top / 2, top].flatMap((value) => [
+      svg("line", { x1: left, x2: width, y1: y(value), y2: y(value) }),
+      svg("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, format(value)),
+    ]),
+    svg("text", { x: left, y: height - 3 }, `${spanS / 60} min ago`),
+    svg("text", { x: width, y: height - 3, "text-anchor": "end" }, "now"),
+    lines.map((line) => svg("path", { d: path(line) })));
+}
+
+function drawCharts({ recent, recent_s, step_s }) {
+  const missed = (point) => point.num_missed / point.num_requests;
+  const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no request"));
+  figure("rate", short((recent?.num_requests ?? 0) / recent_s), "per second");
+  figure("latency", recent?.p50_s && time(recent.p50_s), recent?.p50_s ? `median; p95 ${time(recent.p95_s)}` : "no answer");
+  figure("misses", recent && percent(missed(recent)), recent && `${recent.num_missed} of ${recent.num_requests}`);
+  figure("cost", recent && price(recent.cost), recent && "per request");
+  chart("rate", [(point) => point.num_requests / step_s], short, 2);
+  chart("latency", [(point) => point.p50_s, (point) => point.p95_s], time, 0.002);
+  chart("misses", [missed], percent, 0.1);
+  chart("cost", [(point) => point.cost], short, 0.02);
+}
+
+// ---------------------------------------------------------------- lists
+
+function drawDecisions({ decisions, deciders, recent }) {
+  if (!recent) return fill("#decisions", small("No request in the last seconds."));
+  const share = (number) => number / recent.num_requests;
+  fill("#decisions",
+    decisions.map(([decision, number]) => html("div", "share", choice(decision), percent(share(number)), meter(share(number)))),
+    small(`Decided by ${deciders.map(([name, number]) => `${name}: ${percent(share(number))}`).join("; by ")}`));
+}
+
+function drawRequests() {
+  const filter = find("#filter").value;
+  const rows = snapshot[filter].map((row) => {
+    const result = row.status === "ok" ? time(row.latency_s) : html("span", "bad", row.status.replace("_", " "));
+    const button = html("button", "", small(clock(row.at_s)), choice(row.choice), result);
+    button.value = row.number;
+    button.ariaPressed = row.number === chosenNumber;
+    button.onclick = () => explain(row.number).then(() => find("#why").scrollIntoView({ block: "nearest" }));
+    return button;
+  });
+  const hint = filter === "missed" ? "No request has missed its deadline." : "None yet. To send some: drlctl infer FILE --rate 20";
+  fill("#requests", rows.length ? rows : small(hint));
+}
+
+function drawEvents({ events }) {
+  const rows = events.map(({ at_s, text }) => html("div", "event", small(clock(at_s)), sentence(text)));
+  fill("#events", rows.length ? rows : small("Drift and changes of the policy appear here."));
+}
+
+// ---------------------------------------------------------------- the explanation
+
+function bar(partsS, latencyS, fullS) {
+  const otherS = Math.max(0, latencyS - partsS.reduce((sum, each) => sum + each));
+  return html("div", "bar", [...partsS, otherS].map((seconds, index) => {
+    const piece = styled(html("i", ""), { share: `${(seconds / fullS) * 100}%`, colour: `var(--${PARTS[index]})` });
+    piece.title = `${PARTS[index]}: ${time(seconds)}`;
+    return piece;
+  }));
+}
+
+function observed({ nodes, links, arrival_rate_per_s }) {
+  const work = ["device", "edge", "cloud"].map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "not reached"}`);
+  return `Waiting work: ${work.join(", ")}. Uplink: ${rate(links[0].rate_bytes_per_s)}. Load: ${short(arrival_rate_per_s)} requests per second.`;
+}
+
+function drawExplanation({ request, decider, deadline_s, parts_s, observation, candidates }) {
+  const fullS = Math.max(request.latency_s, ...candidates.map((each) => Math.min(each.latency_s, deadline_s)));
+  const row = (kind, ...cells) => html("div", `candidate ${kind}`, cells.map((cell) => html("div", "", cell)));
+  const isOk = request.status === "ok";
+  const result = isOk ? `Answered in ${time(request.latency_s)}` : `No answer (${request.status.replace("_", " ")})`;
+  fill("#why",
+    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, decided by `, html("b", "", decider),
+      `. ${result}; the deadline was ${time(deadline_s)}.`),
+    observation && html("p", "soft", observed(observation)),
+    row("soft", candidates.length && "Predictions, best first", "", "latency", "accuracy", "cost", "cost to others", "policy prefers"),
+    candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],
+      bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),
+      `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.later_cost), each.preference === null ? "–" : percent(each.preference))),
+    // Without an answer, the device knows only its own part.
+    row("happened", html("b", "", "What happened"), bar(isOk ? parts_s : [parts_s[0], 0, 0, 0, 0], request.latency_s, fullS),
+      time(request.latency_s), "", price(request.cost)),
+    html("p", "legend soft", PARTS.map((part) => html("span", "", styled(html("i", ""), { colour: `var(--${part})` }), part))));
+}
+
+async function explain(number) {
+  chosenNumber = number;
+  for (const button of document.querySelectorAll("#requests button")) button.ariaPressed = Number(button.value) === number;
+  try {
+    const response = await fetch(`request?number=${number}`);
+    if (!response.ok) throw new Error(await response.text());
+    const explanation = await response.json();
+    if (number === chosenNumber) drawExplanation(explanation);
+  } catch (error) {
+    fill("#why", small(error.message));
+  }
+}
+
+// ---------------------------------------------------------------- the stream
+
+function draw() {
+  document.body.classList.remove("offline");
+  fill("#subject", `Model ${snapshot.model} · policy ${snapshot.policy}`);
+  fill("#trained", snapshot.trained_for.length && `The policy was trained for ${snapshot.trained_for.join(" · ")}.`);
+  for (const drawPart of [drawState, drawTopology, drawCharts, drawDecisions, drawEvents]) drawPart(snapshot);
+  // The list stands still while somebody chooses from it.
+  const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
+  if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();
+  if (chosenNumber === null && snapshot.latest.length) explain(snapshot.latest[0].number);
+}
+
+const stream = new EventSource("events");
+stream.onerror = drawOffline;
+stream.onmessage = ({ data }) => {
+  clearTimeout(offlineTimer);
+  offlineTimer = setTimeout(drawOffline, 5000);
+  snapshot = JSON.parse(data);
+  draw();
+};
+find("#device").onchange = () => drawTopology(snapshot);
+find("#filter").onchange = () => snapshot && drawRequests();
+addEventListener("resize", () => snapshot && drawCharts(snapshot));

@@ -1,0 +1,103 @@
+"""The two tests that a learner's policy must pass before it replaces the one in use.
+
+    shadow    The candidate decides the same requests, and its decisions are only priced by predictions.
+    trial     Candidate and present policy take turns, and the measured costs of neighbouring turns are compared.
+
+With turns, a change of the load hits both policies alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
+Science 2023.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from typing import Literal, NamedTuple
+
+SHADOW_REQUESTS = 200
+SHADOW_TOLERANCE = 0.25
+"""Share by which the candidate's predicted cost may be higher.  A good policy pays more now if that saves later requests more."""
+TURN_REQUESTS, NUM_PAIRS = 40, 12
+TRIAL_TOLERANCE = 0.05
+"""Share by which the candidate's measured cost may be higher at the end, if that can be chance."""
+T_95 = 1.796
+"""One-sided 95 % quantile of Student's t with NUM_PAIRS - 1 degrees of freedom."""
+EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
+"""The trial ends early if the candidate costs this share more in so many pairs in a row."""
+
+Result = Literal["accepted", "rejected", "rolled_back"]
+
+
+class Verdict(NamedTuple):
+    """The end of a rollout."""
+
+    result: Result
+    reason: str
+
+
+class Rollout:
+    """Counts the costs of both policies, and has a `verdict` when it has seen enough."""
+
+    def __init__(self) -> None:
+        self.verdict: Verdict | None = None
+        self._shadow: list[tuple[float, float, bool]] = []
+        self._num_asked = 0
+        self._turns: dict[int, list[float]] = {}
+        self._pairs: list[tuple[float, float]] = []
+        """Mean costs of the present policy and of the candidate."""
+
+    @property
+    def phase(self) -> Literal["shadow", "trial"]:
+        """The test that is running."""
+        return "shadow" if len(self._shadow) < SHADOW_REQUESTS else "trial"
+
+    @property
+    def progress(self) -> float:
+        """Finished share of that test."""
+        return len(self._shadow) / SHADOW_REQUESTS if self.phase == "shadow" else len(self._pairs) / NUM_PAIRS
+
+    def shadowed(self, present_cost: float, candidate_cost: float | None, is_drifting: bool) -> None:
+        """Add the predicted costs of one request.  None: the candidate had no decision.  `is_drifting`: from the candidate's cost model."""
+        if candidate_cost is None:
+            self.verdict = Verdict("rejected", "it had no decision for a request")
+            return
+        self._shadow.append((present_cost, candidate_cost, is_drifting))
+        if len(self._shadow) == SHADOW_REQUESTS:
+            present, candidate, drifting = map(statistics.fmean, zip(*self._shadow, strict=True))
+            if drifting > 0.5:
+                self.verdict = Verdict("rejected", "it was trained for other machines or links than these")
+            elif not candidate <= present * (1 + SHADOW_TOLERANCE):
+                self.verdict = Verdict("rejected", f"its predicted cost is {candidate:.3f} against {present:.3f}")
+
+    def next_turn(self) -> int | None:
+        """The number of the turn to which the next request belongs; None in the shadow."""
+        if self.phase == "shadow":
+            return None
+        self._num_asked += 1
+        return (self._num_asked - 1) // TURN_REQUESTS
+
+    def ended(self, turn: int, cost: float) -> None:
+        """Add the measured cost of a request.  A pair of turns counts when a request ends that is a whole turn younger."""
+        self._turns.setdefault(turn, []).append(cost)
+        for first in sorted({known - known % 2 for known in self._turns}):
+            if turn >= first + 3 and self.verdict is None:
+                present, candidate = (self._turns.pop(each, []) for each in sorted((first, first + 1), key=is_candidates))
+                if min(len(present), len(candidate)) >= TURN_REQUESTS / 2:  # else reports were lost
+                    self._pairs.append((statistics.fmean(present), statistics.fmean(candidate)))
+                    self.verdict = trial_verdict(self._pairs)
+
+
+def is_candidates(turn: int) -> bool:
+    """Whether the candidate has this turn.  The order ABBA cancels a steady rise of the load."""
+    return turn % 4 in (1, 2)
+
+
+def trial_verdict(pairs: list[tuple[float, float]]) -> Verdict | None:
+    """The verdict on mean costs (present policy, candidate) of pairs of turns; None if more are needed."""
+    present, candidate = map(statistics.fmean, zip(*pairs, strict=True))
+    reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
+    if len(pairs) >= EARLY_PAIRS and all(new > old * (1 + EARLY_TOLERANCE) for old, new in pairs[-EARLY_PAIRS:]):
+        return Verdict("rolled_back", reason)
+    if len(pairs) < NUM_PAIRS:
+        return None
+    chance = T_95 * statistics.stdev(new - old for old, new in pairs) / math.sqrt(len(pairs))
+    return Verdict("rolled_back" if candidate - present > min(chance, TRIAL_TOLERANCE * present) else "accepted", reason)

@@ -1,0 +1,103 @@
+"""The learner: it fits the simulator to a controller's recorded requests, trains the policy further there, and offers the result.
+
+So no real request is used for exploration.  Source: model-based learning as in Sutton, "Dyna", SIGART Bulletin 1991.
+"""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from drlctl.agents.bundle import Bundle, save_bundle
+from drlctl.agents.queue_factors import with_queue_factors
+from drlctl.agents.training import train
+from drlctl.envs.pairing import Pair
+from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.progress import Progress
+from drlctl.serving.recorder import CANDIDATE_NAME, Recorded
+from drlctl.workflows.refit import refit
+from drlctl.workflows.training_progress import training_progress
+
+DRIFT_SHARE = 0.8
+"""Share of the recent requests that must have met drift.  Then the change has lasted, and their medians describe the new state."""
+FIRST_PAUSE_S = 30.0
+"""Least time between two updates.  It doubles with each update that does not end the drift."""
+
+
+@dataclass
+class Schedule:
+    """Decides when the policy is updated.  Times are those of the recorded requests."""
+
+    num_requests: int
+    every_s: float
+    _updated_at_s: float | None = None
+    _pause_s: float = 0.0
+
+    def is_due(self, requests: Sequence[Recorded]) -> bool:
+        """Whether the last requests call for an update, which then counts as made."""
+        if len(requests) < self.num_requests or requests[-1].in_rollout:
+            return False
+        if self._updated_at_s is None or self._updated_at_s > requests[-1].at_s + self.every_s:  # or the clock was set back
+            self._updated_at_s = requests[0].at_s
+        if requests[0].at_s < self._updated_at_s:
+            return False
+        is_drifting = statistics.fmean(request.reason == "drift" for request in requests) >= DRIFT_SHARE
+        if not is_drifting:
+            self._pause_s = 0.0
+        if requests[-1].at_s - self._updated_at_s < (self._pause_s if is_drifting else self.every_s):
+            return False
+        self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), self.every_s)
+        self.updated(requests[-1].at_s)
+        return True
+
+    def updated(self, at_s: float) -> None:
+        """Only later requests count for the next update."""
+        self._updated_at_s = at_s
+
+
+class Learner:
+    """Makes candidates for one controller."""
+
+    def __init__(self, pair: Pair, bundle: Bundle, folder: Path, key: OwnKey | None, timesteps: int | None = None) -> None:
+        """`bundle`: the controller's, which was trained with `pair`.  Raises InvalidBundle if it is for another scenario."""
+        bundle.check_model(pair.scenario)
+        trained, scenario = bundle.manifest, pair.scenario
+        if trained.provenance.scenario != scenario.name or trained.cost_model.objective != scenario.objective:
+            raise InvalidBundle(
+                f"the bundle was trained for scenario {trained.provenance.scenario!r}, and {scenario.name!r} has another name or"
+                " objective; give the scenario of its training"
+            )
+        self._folder, self._key, self._timesteps = folder, key, timesteps
+        self._known = {bundle.manifest.digest: (pair, bundle)}
+        """The operator's policy first, then the one in use and the last candidate."""
+        self._seed = 0
+
+    def update(self, requests: Sequence[Recorded], progress: Progress) -> tuple[Pair, Bundle]:
+        """Train the policy in use for the device with the most requests, and offer it.  Raises what `refit` and `train` raise."""
+        first = next(iter(self._known))
+        in_use = requests[-1].digest if requests[-1].digest in self._known else first
+        before, bundle = self._known[in_use]
+        device, decisions = statistics.mode(request.device for request in requests), bundle.manifest.cost_model.decisions
+        progress("fitting the simulator", 0.0)
+        scenario, profile = fitted = refit(before, [request for request in requests if request.device == device])
+        timesteps, self._seed = self._timesteps or scenario.training.timesteps, self._seed + 1
+        with tempfile.TemporaryDirectory(prefix="drlctl-") as scratch:
+            result = train(
+                with_queue_factors(scenario, profile, decisions),
+                profile,
+                algo=bundle.manifest.algorithm,
+                seed=self._seed,
+                timesteps=timesteps,
+                decisions=decisions,
+                start=bundle.weights,
+                num_evaluations=4,
+                out_dir=Path(scratch),
+                progress=training_progress(progress, timesteps),
+            )
+        candidate = save_bundle(result.bundle, self._folder / CANDIDATE_NAME, self._key)
+        self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
+        return fitted, candidate

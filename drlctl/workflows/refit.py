@@ -1,0 +1,82 @@
+"""Fit the simulator to recorded requests: the speeds of the tiers, the links, the overhead and the arrival rate.
+
+A device does not see the requests that others send to the edge, so the background load stays that of the scenario.  So do the shape of
+the bursts, the deadline and the objective.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.cost.comparison import Comparison
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.pairing import Pair, slowed_profile
+from drlctl.envs.simulation.vectorised.setup import link_in_force
+from drlctl.envs.workload import WorkloadConfig
+from drlctl.runtime.messages import TIERS, LinkView
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate
+from drlctl.serving.drift import LINK_AGE_S, MIN_SAMPLES
+from drlctl.serving.recorder import Recorded
+
+MAD_TO_SIGMA = 1.4826
+"""Standard deviation of a normal distribution over its median absolute deviation."""
+LONGEST_GAP = 20
+"""A gap between two requests counts as at most this many times the upper quartile, so that a pause does not hide the load."""
+
+
+def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
+    """Scenario and profile as these requests of one device have met them.  Parts with too few measurements stay as they are.
+
+    Raises InvalidConfig for measurements that no scenario can have.
+    """
+    scenario, profile = before
+    comparison = Comparison(build_cost_model(profile, scenario))
+    times = [comparison.times(request.observation, request.ended) for request in requests]
+    factors: dict[str, float] = {
+        tier: _median([each[tier].measured_s / each[tier].expected_s for each in times if tier in each], 1.0) or 1.0 for tier in TIERS
+    }
+    answered = [request.ended for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
+    base_s = _median([max(0.0, ended.latency_s - sum(ended.parts_s)) for ended in answered], profile.overheads.base_s)
+    links = {}
+    for index, name in enumerate(("uplink", "wan")):
+        views = [request.observation.links[index] for request in requests if request.observation.nodes[index + 1].reachable]
+        links[name] = _link(link_in_force(getattr(scenario.topology, name), getattr(profile, name)), views)
+    machines = {tier: replace(machine, full_model_s=machine.full_model_s * factors[tier]) for tier, machine in profile.machines.items()}
+    return Pair(
+        replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests), queue_factors=None),
+        replace(slowed_profile(profile, factors), machines=machines, overheads=replace(profile.overheads, base_s=base_s)),
+    )
+
+
+def mean_rate_per_s(load: WorkloadConfig) -> float:
+    """Requests per second over calm periods and bursts."""
+    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
+
+
+def _median(values: Sequence[float], otherwise: float) -> float:
+    return statistics.median(values) if len(values) >= MIN_SAMPLES else otherwise
+
+
+def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:
+    """A log-normal rate with the median and the spread of the measured ones, and their median delay.  Modelled fades stay."""
+    views = [view for view in views if view.age_s < LINK_AGE_S]
+    if len(views) < MIN_SAMPLES:
+        return before
+    logs = np.log([max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S) for view in views])
+    median, sigma = float(np.exp(np.median(logs))), min(MAD_TO_SIGMA * float(np.median(abs(logs - np.median(logs)))), 3.0)
+    shape = before.rate if isinstance(before.rate, CellularRate) else CellularRate(median_bytes_per_s=median, fade_factor=1.0)
+    delay_s = statistics.median(view.delay_s for view in views)
+    return replace(before, emulated=True, rate=replace(shape, median_bytes_per_s=median, sigma=sigma), delay_s=delay_s)
+
+
+def _load(before: WorkloadConfig, requests: Sequence[Recorded]) -> WorkloadConfig:
+    gaps_s = np.diff(sorted(request.at_s for request in requests))
+    if len(gaps_s) < MIN_SAMPLES or (longest_s := LONGEST_GAP * np.quantile(gaps_s, 0.75)) <= 0:
+        return before
+    factor = 1 / float(np.minimum(gaps_s, longest_s).mean()) / mean_rate_per_s(before)
+    return replace(before, rate_per_s=before.rate_per_s * factor, burst_rate_per_s=before.burst_rate_per_s * factor)

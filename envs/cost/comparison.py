@@ -1,0 +1,98 @@
+"""Ended requests beside their predictions: expected and measured times, and the cost."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.objective import OutcomeQuantities, price
+from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome, Part
+
+MAX_PREDICTORS = 256
+"""Decisions whose predictors are kept."""
+
+
+class Times(NamedTuple):
+    """The time of one part of one request."""
+
+    expected_s: float
+    measured_s: float
+
+
+class _Quantities(OutcomeQuantities):
+    memory_bytes = 0
+    """Set from the cost model, because reports do not have it."""
+
+
+class Comparison:
+    """Compares requests with one cost model.  Not thread-safe."""
+
+    def __init__(self, cost_model: CostModel) -> None:
+        self.cost_model = cost_model
+        self._predictors: dict[Decision, Predictor] = {}
+
+    def times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
+        """The latency and the computing time of each tier that the request used; empty if the request tells nothing about them.
+
+        A request that missed its deadline has no times of tiers.  If it should have needed less than half of the deadline, its tiers
+        share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
+        """
+        predictor = self._predictor(ended.decision)
+        if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
+            return {}
+        model, path = predictor.cost_model, _exit_path(predictor.cost_model, ended)
+        latency_s = float(predictor.run_exit_paths(plain_state(observation)).latency_s[path, 0])
+        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
+        expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
+        whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
+        measured = list(ended.busy_s)
+        if ended.status == "deadline":
+            if whole.expected_s > ended.deadline_s / 2 or sum(expected) <= 0:
+                return {}
+            whole = Times(whole.expected_s, ended.deadline_s)
+            measured = [own_s * (1 + (whole.measured_s - whole.expected_s) / sum(expected)) for own_s in expected]
+        tiers = zip(TIERS, map(Times, expected, measured), strict=True)
+        return {"latency": whole, **{tier: times for tier, times in tiers if times.expected_s > 0}}
+
+    def cost(self, ended: Ended) -> float:
+        """The price of a request.  A running system has no labels, so an answer counts as wrong with the profile's error rate."""
+        outcome = Outcome(
+            request_id=0,
+            status=ended.status,
+            latency_s=ended.latency_s,
+            deadline_s=ended.deadline_s,
+            energy_joules=ended.energy_joules,
+            link_bytes=ended.link_bytes,
+        )
+        quantities = _Quantities(outcome)
+        if (predictor := self._predictor(ended.decision)) is not None:
+            model, path = predictor.cost_model, _exit_path(predictor.cost_model, ended)
+            quantities = _Quantities(outcome, model.expected_error[path])
+            quantities.leakage, quantities.memory_bytes = model.leakage[path], int(model.memory_bytes[path])
+        return float(price(self.cost_model.objective, quantities))
+
+    def _predictor(self, decision: Decision | None) -> Predictor | None:
+        """A predictor of this decision alone, so that the size of the cost model does not matter; None for an unknown decision."""
+        if decision is None or (decision := msgspec.structs.replace(decision, tau=None)) not in self.cost_model:
+            return None
+        if decision not in self._predictors:
+            if len(self._predictors) >= MAX_PREDICTORS:
+                del self._predictors[next(iter(self._predictors))]
+            self._predictors[decision] = Predictor(self.cost_model.restrict([decision]))
+        return self._predictors[decision]
+
+
+def plain_state(observation: Observation) -> RawState:
+    """The observation without the input's difficulty, which changes no time.  Every cost model can predict for it."""
+    raw = RawState.from_observation(observation)
+    raw.difficulty = None
+    return raw
+
+
+def _exit_path(single: CostModel, ended: Ended) -> int:
+    """Index of the request's exit path in the cost model of its decision; the last one if no exit answered."""
+    return single.exit_path_exit.index(ended.exit) if ended.exit in single.exit_path_exit else -1

@@ -1,0 +1,79 @@
+"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and measured times."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, get_args
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count, DecidedBy, Name, Status
+from drlctl.runtime.messages.requests import Decision
+from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
+
+MAX_ENDED = 32
+"""Most requests in a report. The controller decides nothing while it reads one."""
+MAX_AMOUNT = 1e6
+Amount = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_AMOUNT)]
+"""Seconds or joules. The limit keeps sums finite."""
+
+Part = Literal["device", "uplink", "edge", "wan", "cloud", "latency"]
+"""The tiers and links in the order of a request's path, and the whole path."""
+PARTS: tuple[Part, ...] = get_args(Part)
+
+
+class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An Outcome in short form, without the answer, because it may share a slow link with the requests."""
+
+    request_id: int
+    """As in the request's Observation."""
+    status: Status
+    decision: Decision | None
+    decided_by: DecidedBy
+    exit: Count | None
+    latency_s: Amount
+    deadline_s: Amount
+    queue_s: tuple[Amount, Amount, Amount]
+    """Waiting for the processor and for models, per tier."""
+    busy_s: tuple[Amount, Amount, Amount]
+    """Computing, encoding and decoding, per tier."""
+    transfer_s: tuple[Amount, Amount]
+    energy_joules: Amount
+    link_bytes: tuple[Count, Count]
+    is_comparable: bool
+    """Whether it ran as predictions assume: decided once, and without cache, batch, neighbour or loading of a model."""
+
+    @property
+    def parts_s(self) -> tuple[float, float, float, float, float]:
+        """Time on device, uplink, edge, wan and cloud, waiting included."""
+        device_s, edge_s, cloud_s = (queue_s + busy_s for queue_s, busy_s in zip(self.queue_s, self.busy_s, strict=True))
+        return device_s, self.transfer_s[0], edge_s, self.transfer_s[1], cloud_s
+
+
+class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Device to its controller: the requests that have ended since the last report, and the present state. It has no answer."""
+
+    name: Name
+    emulated: bool
+    nodes: Annotated[tuple[NodeTelemetry, ...], msgspec.Meta(max_length=3)]
+    """The device, then the tiers above that it reaches."""
+    links: Annotated[tuple[LinkView, ...], msgspec.Meta(max_length=2)]
+    ended: Annotated[tuple[Ended, ...], msgspec.Meta(max_length=MAX_ENDED)]
+
+
+class Drift(msgspec.Struct, frozen=True, kw_only=True):
+    """The time that a part takes now, and the time that the policy expects of it (drlctl/serving/drift.py)."""
+
+    part: Part
+    expected_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]
+    measured_s: Amount
+    is_beyond_limit: bool = False
+
+    @property
+    def ratio(self) -> float:
+        """Measured time over expected time."""
+        return self.measured_s / self.expected_s
+
+    def describe(self) -> str:
+        """The drift in words."""
+        subject = "a request" if self.part == "latency" else f"the {self.part}"
+        return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms"
