@@ -50,7 +50,7 @@ class ExploringDQN(DQN):
         return actions, actions
 
 
-def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, prior_scale: float, seed: int) -> PPO:
+def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> PPO:
     """An untrained PPO agent, whose deterministic actions have the least prior cost."""
     scoring = ScoringConfig(
         hidden_size=config.network.hidden_size,
@@ -58,7 +58,6 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, prior_scale: f
         activation=config.network.activation,
         kappa=config.kappa,
         prior_index=prior_index,
-        prior_scale=prior_scale,
     )
     return PPO(
         CandidateScoringPolicy,
@@ -79,7 +78,7 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, prior_scale: f
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, prior_scale: float, seed: int) -> ExploringDQN:
+def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> ExploringDQN:
     """An untrained DQN agent, whose deterministic actions have the least prior cost."""
     scoring = ScoringConfig(
         hidden_size=config.network.hidden_size,
@@ -87,7 +86,6 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, prior_scale: f
         activation=config.network.activation,
         kappa=config.reward_scale,
         prior_index=prior_index,
-        prior_scale=prior_scale,
     )
     agent = ExploringDQN(
         CandidateScoringDQNPolicy,

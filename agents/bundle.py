@@ -19,7 +19,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load as parse_tensors
 from safetensors.numpy import save as pack_tensors
 
-from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork
+from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork, Weights
 from drlctl.agents.signature import SIGNATURE_NAME, check_signature, sign
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.job_traits import JobTraits
@@ -36,6 +36,7 @@ MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 BUNDLE_SCHEMA = 2
 TAU_PREFIX = "tau_"
+_OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 64 << 20
 
@@ -83,6 +84,21 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     is_trusted: bool = False
     """Whether it was signed with a trusted key."""
+
+    @property
+    def weights(self) -> Weights:
+        """The scorer of requests, from which another training can start."""
+        return Weights(self.manifest.network, self.arrays)
+
+    @property
+    def is_rule(self) -> bool:
+        """Whether the networks correct nothing, so that the bundle decides as the queue price of its cost model."""
+        return not any(array.any() for name, array in self.arrays.items() if name.endswith(_OUTPUT))
+
+    def as_rule(self) -> Bundle:
+        """The bundle without the corrections that its networks have learned."""
+        arrays = {name: np.zeros_like(array) if name.endswith(_OUTPUT) else array for name, array in self.arrays.items()}
+        return Bundle(manifest=self.manifest, arrays=arrays)
 
     def network(self) -> ScoringNetwork:
         """A new network with these weights.  Each thread needs its own."""

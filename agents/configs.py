@@ -19,13 +19,15 @@ Discount = Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)]
 
 
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Sizes of the policy and value networks."""
+    """Sizes and first weights of the policy and value networks."""
 
     hidden_size: AtLeastOne = 32
     """Width of the candidate scorer's two hidden layers."""
     value_size: AtLeastOne = 64
     """Width of the value network's two hidden layers."""
     activation: Activation = "tanh"
+    start: Literal["generalist", "rule"] = "generalist"
+    """The untrained policy.  A scorer with another width or activation than the generalist's starts as the rule, the queue price."""
 
 
 class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

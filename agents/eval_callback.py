@@ -13,7 +13,8 @@ from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.algorithms import scorer_of
 from drlctl.agents.bundle import Bundle, BundleManifest
-from drlctl.agents.evaluation import Chooser, HeldOut
+from drlctl.agents.evaluation import Chooser, HeldOut, is_clearly_less
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.network import Float32, ScoringNetwork
 from drlctl.agents.runfolder import CHECKPOINT_NAME, CurvePoint, RunFolder
 from drlctl.envs.features.encoder import Features
@@ -35,7 +36,7 @@ class TrainingPhase(NamedTuple):
 
 
 class EvalCallback(BaseCallback):
-    """A stable-baselines3 callback.  `best` is the bundle with the least cost on the held-out episodes so far."""
+    """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule."""
 
     def __init__(
         self,
@@ -50,6 +51,7 @@ class EvalCallback(BaseCallback):
         super().__init__()
         self._held_out, self._manifest, self._folder, self._progress = held_out, manifest, folder, progress
         self._num_evaluations = num_evaluations
+        self._rule_costs = held_out.costs_of(QueuePrice(held_out.cost_model))
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds, self._started_at_s = 0.0, 0.0
@@ -113,11 +115,12 @@ class EvalCallback(BaseCallback):
         learned = {self.phase.prefix + name: array for name, array in scorer_of(self.model).arrays().items()}
         arrays = learned | self.phase.others
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
-        cost = float(self._held_out.costs(network_chooser(bundle.network(), bundle.tau_network())).mean())
-        is_best = self.best is None or cost < self.best.manifest.scores["learned"]
+        costs = self._held_out.costs(network_chooser(bundle.network(), bundle.tau_network()))
+        cost = float(costs.mean())
+        self.best = self.best or self._save(bundle.as_rule(), self._manifest.scores["queue-price"])
+        is_best = cost < self.best.manifest.scores["learned"] and is_clearly_less(costs, self._rule_costs)
         if is_best:
-            manifest = msgspec.structs.replace(self._manifest, scores={**self._manifest.scores, "learned": cost})
-            self.best = self._folder.save_bundle(Bundle(manifest=manifest, arrays=arrays))
+            self.best = self._save(bundle, cost)
         point = CurvePoint(
             timesteps=self.phase.first_step + self.num_timesteps,
             seconds=round(self.seconds, 3),
@@ -128,6 +131,10 @@ class EvalCallback(BaseCallback):
         self.curve.append(point)
         self._folder.append(point)
         return point
+
+    def _save(self, bundle: Bundle, cost: float) -> Bundle:
+        manifest = msgspec.structs.replace(self._manifest, scores={**self._manifest.scores, "learned": cost})
+        return self._folder.save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays))
 
 
 def network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:

@@ -93,6 +93,12 @@ class HeldOut:
         return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)
 
 
+def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
+    """Whether `costs` are less than `others` of the same episodes, by more than two standard errors of the mean difference."""
+    savings = others - costs
+    return len(savings) > 1 and bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
+
+
 def split_actions(actions: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
     """Split actions [N] or [N, 2] into decisions [N] and indices of tau [N] or None."""
     return (actions, None) if actions.ndim == 1 else (actions[:, 0], actions[:, 1])

@@ -121,7 +121,7 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
     worlds = draw_worlds(profiles, num_worlds, FIRST_WORLD * (1 + seed))
-    agent = make_ppo(SB3VecEnv(MixedEnv([training_env(world) for world in worlds])), SETTINGS, PRIOR_INDEX, 1.0, seed)
+    agent = make_ppo(SB3VecEnv(MixedEnv([training_env(world) for world in worlds])), SETTINGS, PRIOR_INDEX, seed)
     agent.learn(num_steps, callback=KeepBest(draw_worlds(profiles, num_judged, 0), num_steps // 12, path))
     return agent
 

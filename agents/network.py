@@ -10,7 +10,7 @@ The first layer's product with the state is computed once for all K candidates. 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -33,8 +33,8 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
     activation: Activation = "tanh"
     prior_index: int
     """Column of the candidates' features with the prior cost: an estimate of the cost, minus that of the cheapest allowed candidate."""
-    prior_scale: float = 1.0
-    """Cost per unit of that column."""
+    prior_scale: Annotated[float, msgspec.Meta(ge=1, le=1)] = 1.0
+    """Always 1.  It is here only because the digests of saved bundles include it."""
 
     def tensor_shapes(self) -> dict[str, tuple[int, ...]]:
         """Shapes of the scorer's float32 tensors, sorted by name."""
@@ -50,6 +50,14 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
+class Weights(NamedTuple):
+    """A scorer as data."""
+
+    shape: NetworkShape
+    arrays: Mapping[str, Float32]
+    """At least the tensors of `shape.tensor_shapes()`."""
+
+
 class ScoringNetwork:
     """Scores candidates.  Not thread-safe, because it reuses its work arrays."""
 
@@ -62,7 +70,7 @@ class ScoringNetwork:
         self._hidden_weight = np.ascontiguousarray(arrays["hidden_weight"].T)
         self._hidden_bias = arrays["hidden_bias"].copy()
         self._output_weight = arrays["output_weight"].copy()
-        self._greed = np.float32(float(arrays["kappa"]) * shape.prior_scale)
+        self._greed = np.float32(float(arrays["kappa"]))
         self._activate: np.ufunc | None = np.tanh if shape.activation == "tanh" else None
         self._work = self._allocate(1)
 

@@ -50,8 +50,9 @@ class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
     learned_cost: float
     """Mean cost per request on the held-out episodes."""
     rule_cost: float
-    """The same for the queue price, with which training starts."""
+    """The same for the queue price."""
     is_best: bool
+    """Whether this network became the bundle."""
 
 
 def read_curve(path: Path) -> list[CurvePoint]:

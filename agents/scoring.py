@@ -11,6 +11,7 @@ The values of a training job's tau (local steps per round) are scored in the sam
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, cast
 
 import msgspec
@@ -40,8 +41,6 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Initial logit per unit of prior cost.  The untrained policy explores less when kappa is larger."""
     prior_index: int
     """See NetworkShape."""
-    prior_scale: float = 1.0
-    """See NetworkShape."""
 
     def shape(self, space: spaces.Dict) -> NetworkShape:
         """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask" [K]}."""
@@ -51,7 +50,6 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
             hidden_size=self.hidden_size,
             activation=self.activation,
             prior_index=self.prior_index,
-            prior_scale=self.prior_scale,
         )
 
 
@@ -87,9 +85,21 @@ class CandidateScorer(nn.Module):
         candidates = obs["candidates"]
         first = self.activation(self.from_candidate(candidates) + self.from_state(obs["state"]).unsqueeze(1))
         learned = self.output(self.activation(self.hidden(first))).squeeze(-1)
-        prior = candidates[:, :, self.shape.prior_index] * self.shape.prior_scale
+        prior = candidates[:, :, self.shape.prior_index]
         scores: Tensor = self.log_kappa.exp() * (learned - prior)
         return scores.masked_fill(obs["mask"] == 0, MASKED_LOGIT)
+
+    def load(self, arrays: Mapping[str, Float32]) -> None:
+        """Take over weights with the names of `arrays()`.  Kappa stays: the scorer ranks as they do, and explores as much as before."""
+        values = {
+            "from_candidate.weight": arrays["candidate_weight"],
+            "from_state.bias": arrays["state_bias"],
+            "from_state.weight": arrays["state_weight"],
+            "hidden.bias": arrays["hidden_bias"],
+            "hidden.weight": arrays["hidden_weight"],
+            "output.weight": arrays["output_weight"][None] / arrays["kappa"],
+        }
+        self.load_state_dict(self.state_dict() | {name: torch.tensor(value) for name, value in values.items()})
 
     def arrays(self) -> dict[str, Float32]:
         """The weights by their names in `NetworkShape.tensor_shapes`."""

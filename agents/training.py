@@ -1,4 +1,4 @@
-"""Train a policy in the simulator and save it as a bundle.  The untrained policy is the queue price."""
+"""Train a policy in the simulator and save it as a bundle.  The bundle is the queue price unless training clearly beats it."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from stable_baselines3.common.logger import Logger, configure
 
 from drlctl.agents.algorithms import ExploringDQN, make_dqn, make_ppo, scorer_of
 from drlctl.agents.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
-from drlctl.agents.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig
 from drlctl.agents.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
 from drlctl.agents.evaluation import HeldOut, best_fixed_tau, reference_costs
+from drlctl.agents.heuristics.generalist import generalist_start
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.network import Float32, NetworkShape
+from drlctl.agents.network import Float32, NetworkShape, Weights
 from drlctl.agents.request_env import RequestEnv
 from drlctl.agents.runfolder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunFolder, RunRequest
 from drlctl.agents.scoring import CandidateScorer
@@ -32,14 +33,16 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_size
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.supported import event_driven_features
 from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 __all__ = ["CurvePoint", "Progress", "TrainResult", "train"]
 
-PRIOR_SCALE = 1.0
-"""The feature at PRIOR_INDEX is in units of cost."""
+NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
+"""Held-out episodes in the vectorised and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
 
 
@@ -54,7 +57,7 @@ class TrainResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def gain_fraction(self) -> float:
-        """The policy's saving on the held-out episodes, as a fraction of the queue price's cost.  Training starts from that."""
+        """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
         scores = self.bundle.manifest.scores
         learned, rule = scores["learned"], scores["queue-price"]
         return (rule - learned) / abs(rule) if rule else 0.0  # with a training job, costs may be negative
@@ -73,15 +76,20 @@ def train(
     config: PPOConfig | DQNConfig | None = None,
     decisions: tuple[Decision, ...] | None = None,
     num_evaluations: int = 10,
-    num_held_out: int = 48,
+    num_held_out: int | None = None,
     resume: bool = False,
     tensorboard: bool = False,
+    start: Weights | None = None,
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/runfolder.py) during training.
 
     `timesteps` and `num_envs` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
-    episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation, and the best
-    network is saved.  The same arguments give the same network.
+    episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
+    has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
+    give the same network.
+
+    `start`: the first weights of the policy for requests, such as `Bundle.weights`; they may be from another catalogue, and their width and
+    activation replace those of `config`.  By default `config.network.start` decides.
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
@@ -90,8 +98,8 @@ def train(
     the queue price.  The second half trains the policy for tau by PPO (agents/tau_env.py).
 
     Raises InvalidConfig when there is a training job and `num_envs` is not a multiple of GROUP_SIZE, InvalidProfile when the profile
-    does not match the scenario, InvalidInput when a run is resumed with other arguments, InvalidBundle when it is for another catalogue,
-    and OSError when writing fails.
+    does not match the scenario, InvalidInput when a run is resumed with other arguments, InvalidBundle when it is for another catalogue
+    or `start` for other features, and OSError when writing fails.
     """
     torch.set_num_threads(1)
     timesteps = timesteps or scenario.training.timesteps
@@ -100,6 +108,7 @@ def train(
     num_envs = num_envs or scenario.training.num_envs
     if scenario.job is not None:
         check_groups(num_envs)
+    num_held_out = num_held_out or (NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
     held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
     scenario = held_out.scenario
     scores = reference_costs(held_out)
@@ -109,7 +118,8 @@ def train(
     if scenario.job is not None:
         usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
     request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
-    agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed)
+    start = start or _default_start(settings.network, cost_model)
+    agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed, start)
     job = cost_model.job
     untrained = untrained_taus(cost_model, seed) if job is not None else None
     manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps), scores, untrained)
@@ -131,7 +141,7 @@ def train(
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
         eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, timesteps - requests.num_steps, TAUS_NAME, requests.num_steps))
         tau_env = scaled(TauEnv(ShapedRewards(env), network_chooser(best.network())), TAU_CONFIG.reward_scale)
-        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, 1.0, seed), eval_callback, folder if resume else None, logger)
+        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
@@ -159,11 +169,29 @@ def scaled(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) ->
     return SB3VecEnv(TransformReward(env, lambda rewards: (rewards + usual_cost) * reward_scale))
 
 
-def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int) -> PPO | ExploringDQN:
-    """An untrained agent: PPO for a PPOConfig, DQN for a DQNConfig."""
-    if isinstance(config, PPOConfig):
-        return make_ppo(env, config, PRIOR_INDEX, PRIOR_SCALE, seed)
-    return make_dqn(env, config, PRIOR_INDEX, PRIOR_SCALE, seed)
+def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None) -> PPO | ExploringDQN:
+    """PPO for a PPOConfig, DQN for a DQNConfig.  The agent decides as `start`, or without it as the queue price.
+
+    Raises InvalidBundle if `start` is for other features than those of the environment.
+    """
+    if start is not None:
+        network = msgspec.structs.replace(config.network, hidden_size=start.shape.hidden_size, activation=start.shape.activation)
+        config = msgspec.structs.replace(config, network=network)
+    agent = make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
+    if start is not None:
+        if start.shape != (shape := scorer_of(agent).shape):
+            raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")
+        for module in agent.policy.modules():  # DQN has a second scorer in its target network
+            if isinstance(module, CandidateScorer):
+                module.load(start.arrays)
+    return agent
+
+
+def _default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
+    if network.start == "rule":
+        return None
+    start = generalist_start(cost_model)
+    return start if (start.shape.hidden_size, start.shape.activation) == (network.hidden_size, network.activation) else None
 
 
 def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
@@ -175,7 +203,6 @@ def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
         hidden_size=network.hidden_size,
         activation=network.activation,
         prior_index=TAU_PRIOR_INDEX,
-        prior_scale=1.0,
     )
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)

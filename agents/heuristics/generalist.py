@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 from drlctl.agents.heuristics.queue_price import untuned
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork
+from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork, Weights
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
@@ -53,7 +53,7 @@ def generalist(decisions: CostModel, catalogue: CostModel) -> Policy:
     return Generalist(catalogue)
 
 
-def generalist_network(cost_model: CostModel) -> tuple[NetworkShape, dict[str, Float32]]:
+def generalist_network(cost_model: CostModel) -> Weights:
     """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
     arrays = dict(_weights())
     arrays["state_weight"] = _widened(arrays["state_weight"], state_size(cost_model))
@@ -62,7 +62,15 @@ def generalist_network(cost_model: CostModel) -> tuple[NetworkShape, dict[str, F
     shape = NetworkShape(
         state_size=arrays["state_weight"].shape[1], candidate_size=candidate_size, hidden_size=hidden_size, prior_index=PRIOR_INDEX
     )
-    return shape, arrays
+    return Weights(shape, arrays)
+
+
+def generalist_start(cost_model: CostModel) -> Weights:
+    """The generalist's weights for costs in the units of this cost model, from which a training can start."""
+    shape, arrays = generalist_network(cost_model)
+    factor = np.float32(_to_common(cost_model.objective, cost_model.deadline_s))
+    scales = np.array([factor if field.unit == "cost" else 1 for field in candidate_fields(cost_model)], np.float32)
+    return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": arrays["kappa"] * factor})
 
 
 def in_common_units(cost_model: CostModel) -> CostModel:
@@ -75,9 +83,13 @@ def common_objective(objective: Objective, deadline_s: float) -> Objective:
 
     This changes no best decision, and makes the costs of different scenarios alike.
     """
-    of_miss = objective.latency_per_s * deadline_s + objective.miss + objective.error
-    factor = COST_OF_MISS / of_miss if of_miss > 0 else 1.0
+    factor = _to_common(objective, deadline_s)
     return msgspec.structs.replace(objective, **{name: factor * getattr(objective, name) for name in objective.__struct_fields__})
+
+
+def _to_common(objective: Objective, deadline_s: float) -> float:
+    of_miss = objective.latency_per_s * deadline_s + objective.miss + objective.error
+    return COST_OF_MISS / of_miss if of_miss > 0 else 1.0
 
 
 def _widened(weight: Float32, num_features: int) -> Float32:

@@ -106,6 +106,7 @@ def command(
                 "bundle": one.bundle,
                 "digest": one.digest,
                 "scores": one.scores,
+                "is_rule": one.is_rule,
                 "seconds": one.seconds,
                 "not_modelled": not_trained_on(chosen),
             }
@@ -132,4 +133,7 @@ def _print_results(scenario: str, results: list[Trained]) -> None:
     else:
         print_text("mean cost per request in the simulator")
         print_grid(seeds_table(results))
+    for trained in results:
+        if trained.is_rule:
+            print_text(f"{trained.bundle} decides as the tuned queue price, because no network clearly cost less")
     print_text(f"next: drlctl up {scenario} --bundle {best.bundle}")

@@ -53,6 +53,7 @@ def command(
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", "tune", *(["ray"] if ray else []))
+    from drlctl.agents.queue_factors import with_queue_factors
     from drlctl.experiments.terminal import print_grid
     from drlctl.workflows.policy_training import Training
     from drlctl.workflows.profiling import ensure_pair
@@ -63,6 +64,7 @@ def command(
     name, address = study or f"{chosen.name}-{chosen.model}-{algo.value}", storage or f"sqlite:///{out}/study.db"
     opened = open_study(address, name, seed)
     note(f"study {name} in {address}, which has {len(opened.trials)} trials")
+    chosen = with_queue_factors(chosen, fitting)
     training = Training(scenario=chosen, profile=fitting, algo=algo.value, seed=seed, timesteps=n_timesteps, config=config)
     fixed = [setting.partition("=")[0] for setting in settings or ()]
     with ProgressLine() as progress:

@@ -43,6 +43,8 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     gain_fraction: float
     """See TrainResult."""
+    is_rule: bool
+    """See Bundle."""
 
 
 def train_part(part: Part, progress: Progress) -> Trained:
@@ -71,6 +73,7 @@ def train_part(part: Part, progress: Progress) -> Trained:
         scores=manifest.scores,
         seconds=result.seconds,
         gain_fraction=result.gain_fraction,
+        is_rule=result.bundle.is_rule,
     )
 
 

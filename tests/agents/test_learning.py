@@ -21,12 +21,12 @@ def _decisions(agent: BaseAlgorithm) -> np.ndarray:
 
 def _ppo(seed: int) -> BaseAlgorithm:
     config = PPOConfig(gamma=GAMMA, n_steps=16, batch_size=256, kappa=4.0)
-    return make_ppo(SB3VecEnv(SharedQueue(64)), config, PRIOR_INDEX, 1.0, seed)
+    return make_ppo(SB3VecEnv(SharedQueue(64)), config, PRIOR_INDEX, seed)
 
 
 def _dqn(seed: int) -> BaseAlgorithm:
     config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000)
-    return make_dqn(SB3VecEnv(SharedQueue(64)), config, PRIOR_INDEX, 1.0, seed)
+    return make_dqn(SB3VecEnv(SharedQueue(64)), config, PRIOR_INDEX, seed)
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,6 @@ def _scorer(activation: str, seed: int = 0) -> CandidateScorer:
         hidden_size=32,
         activation=activation,  # type: ignore[arg-type]
         prior_index=4,
-        prior_scale=2.0,
     )
     scorer = CandidateScorer(shape, kappa=3.0)
     torch.nn.init.normal_(scorer.output.weight)
@@ -60,13 +59,13 @@ def test_masked_candidates_are_never_best() -> None:
 
 
 def test_an_untrained_scorer_ranks_by_prior_cost() -> None:
-    """An untrained network's scores are -kappa times the scaled prior cost."""
-    shape = NetworkShape(state_size=11, candidate_size=9, hidden_size=32, prior_index=4, prior_scale=2.0)
+    """An untrained network's scores are -kappa times the prior cost."""
+    shape = NetworkShape(state_size=11, candidate_size=9, hidden_size=32, prior_index=4)
     scorer = CandidateScorer(shape, kappa=3.0)
     features = _features(np.random.default_rng(3), 100)
     features["mask"][:] = 1
     logits = ScoringNetwork(shape, scorer.arrays()).logits_batch(features["state"], features["candidates"], features["mask"])
-    np.testing.assert_allclose(logits, -6.0 * features["candidates"][:, :, 4], rtol=1e-5)
+    np.testing.assert_allclose(logits, -3.0 * features["candidates"][:, :, 4], rtol=1e-5)
 
 
 def test_the_number_of_candidates_may_change() -> None:

@@ -24,12 +24,12 @@ MakeAgent = Callable[[], BaseAlgorithm]
 
 
 def _ppo() -> BaseAlgorithm:
-    return make_ppo(SB3VecEnv(SharedQueue(4)), PPOConfig(n_steps=8, batch_size=16), PRIOR_INDEX, 1.0, seed=0)
+    return make_ppo(SB3VecEnv(SharedQueue(4)), PPOConfig(n_steps=8, batch_size=16), PRIOR_INDEX, seed=0)
 
 
 def _dqn() -> BaseAlgorithm:
     config = DQNConfig(buffer_size=500, learning_starts=20, batch_size=16)
-    return make_dqn(SB3VecEnv(SharedQueue(4)), config, PRIOR_INDEX, 1.0, seed=0)
+    return make_dqn(SB3VecEnv(SharedQueue(4)), config, PRIOR_INDEX, seed=0)
 
 
 def _masked() -> FeatureDict:

@@ -10,14 +10,19 @@ import numpy as np
 import pytest
 
 from drlctl.agents.bundle import load_bundle
-from drlctl.agents.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
+from drlctl.agents.eval_callback import network_chooser
+from drlctl.agents.evaluation import Chooser, HeldOut
+from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.network import ScoringNetwork, Weights
 from drlctl.agents.runfolder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME
 from drlctl.agents.training import CurvePoint, TrainResult, train
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
-from tests.agents.bundles import cost_models, record_observations
+from tests.agents.bundles import cost_models, make_bundle, record_observations
 from tests.agents.scenarios import short_scenario
 from tests.envs.profiles import make_profile
 
@@ -73,11 +78,46 @@ def test_the_curve_is_on_disk_as_it_was_reported(run: Run) -> None:
     assert [point.timesteps for point in run.seen] == [0, 256, 512]
 
 
-def test_training_starts_as_the_queue_price(run: Run) -> None:
-    """The first evaluation's cost is the queue price's, so that the saved policy costs at most as much."""
-    first = run.result.curve[0]
-    assert first.learned_cost == pytest.approx(run.result.bundle.manifest.scores["queue-price"], rel=1e-9)
-    assert run.result.bundle.manifest.scores["learned"] <= first.learned_cost
+def _held_out() -> HeldOut:
+    scenario = short_scenario(20)
+    return HeldOut(scenario, make_profile(scenario), cost_models()[1].decisions, 4)
+
+
+def test_training_starts_as_the_generalist(run: Run) -> None:
+    """The first evaluation's cost is the generalist's."""
+    held_out = _held_out()
+    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(Generalist(held_out.cost_model)).mean())
+    assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
+
+
+@pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
+def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
+    """It does on request, and if the generalist's weights do not fit."""
+    first = _train(tmp_path, timesteps=128, config=msgspec.structs.replace(SMALL_PPO, network=network)).curve[0]
+    assert first.learned_cost == pytest.approx(first.rule_cost, rel=1e-9)
+
+
+def _poor_weights(**sizes: int) -> Weights:
+    shape, rng = msgspec.structs.replace(make_bundle().manifest.network, hidden_size=5, **sizes), np.random.default_rng(0)
+    arrays = {name: rng.normal(size=size).astype(np.float32) for name, size in shape.tensor_shapes().items()}
+    return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
+
+
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
+    """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
+    start, held_out = _poor_weights(), _held_out()
+    first = _train(tmp_path, algo, timesteps=128, start=start).curve[0]
+    assert first.rule_cost < first.learned_cost == pytest.approx(held_out.costs(network_chooser(ScoringNetwork(*start))).mean())
+    bundle = load_bundle(tmp_path / BUNDLE_NAME)
+    assert bundle.is_rule
+    np.testing.assert_allclose(held_out.costs_of(BundlePolicy(bundle)), held_out.costs_of(QueuePrice(held_out.cost_model)))
+
+
+def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
+    """The error has both sizes."""
+    with pytest.raises(InvalidBundle, match=r"state_size=3,.*needs.*state_size="):
+        _train(tmp_path, start=_poor_weights(state_size=3))
 
 
 def test_scores_name_the_static_policies(run: Run) -> None:
@@ -95,12 +135,20 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
     assert costs[0] != costs[2]
 
 
-def test_the_best_network_is_kept(tmp_path: Path) -> None:
-    """The saved bundle has the least cost of the curve."""
+def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A larger mean saving that comes from one lucky episode does not count."""
+    savings = iter([(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (2, 2, 2, 2)])
+    costs = HeldOut.costs
+
+    def scripted(held_out: HeldOut, choose: Chooser | None) -> np.ndarray:
+        return costs(held_out, choose) if choose else held_out.costs_of(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
+
+    monkeypatch.setattr("drlctl.agents.eval_callback.network_chooser", lambda *_: None)
+    monkeypatch.setattr(HeldOut, "costs", scripted)
     result = _train(tmp_path, num_evaluations=4)
-    assert result.bundle.manifest.scores["learned"] == min(point.learned_cost for point in result.curve)
-    best = [point for point in result.curve if point.is_best][-1]
-    assert best.learned_cost == result.bundle.manifest.scores["learned"]
+    assert [point.is_best for point in result.curve] == [False, True, True, False, False]
+    assert result.bundle.manifest.scores["learned"] == result.curve[2].learned_cost
+    assert not result.bundle.is_rule
 
 
 class Crash(Exception):

@@ -54,11 +54,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_it_starts_as_the_queue_price_with_the_best_fixed_tau(folder: Path) -> None:
-    """Training starts from the queue price with the fixed tau that costs least."""
+def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
+    """Training starts with the fixed tau that costs least with the queue price."""
     bundle, curve = load_bundle(folder / BUNDLE_NAME), (folder / "curve.jsonl").read_text().splitlines()
     first = msgspec.json.decode(curve[0], type=dict[str, float | bool])
-    assert first["learned_cost"] == pytest.approx(bundle.manifest.scores["queue-price"])
+    assert first["rule_cost"] == pytest.approx(bundle.manifest.scores["queue-price"])
     fixed = {tau: bundle.manifest.scores[f"queue-price, tau {tau}"] for tau in BESIDE.taus}
     assert bundle.manifest.cost_model.job is not None
     assert bundle.manifest.cost_model.job.tau == min(fixed, key=fixed.__getitem__)
