@@ -19,6 +19,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load as parse_tensors
 from safetensors.numpy import save as pack_tensors
 
+from drlctl.agents.hardware import Hardware
 from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork
 from drlctl.agents.signature import SIGNATURE_NAME, check_signature, sign
 from drlctl.envs.cost.catalogue import decisions_digest
@@ -52,6 +53,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     """ISO 8601, wall clock."""
     versions: dict[str, str] = {}
     """Package -> version."""
+    hardware: Hardware = Hardware()
+    """The machines and links that the policy was trained for."""
 
 
 class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from drlctl.agents.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
 from drlctl.agents.evaluation import HeldOut, best_fixed_tau, reference_costs
+from drlctl.agents.hardware import hardware_of
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.network import Float32, NetworkShape
 from drlctl.agents.request_env import RequestEnv
@@ -210,4 +211,5 @@ def _provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int)
         profile_digest=hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest(),
         created_at=datetime.now(UTC).isoformat(timespec="seconds"),
         versions={package: version(package) for package in _PACKAGES},
+        hardware=hardware_of(scenario, profile),
     )

@@ -24,7 +24,7 @@ def make_sim(scenario: AnyScenario = "congested", profile: AnyProfile = None, *,
     """Make `drlctl/OffloadSim-v0`, an environment on the event-driven simulator.
 
     `scenario`: the name of a shipped scenario, the path of a TOML file, or a Scenario.
-    `profile`: the path of a profile, a Profile, or None for the shipped profile of the scenario's model.
+    `profile`: the path of a profile, a Profile, or None for the one that the scenario names, or else the shipped one of its model.
     `split`: the part of the data set that the requests' inputs are drawn from, "validation" or "test".
     `options`: keyword arguments of OffloadEnv, for a reward or an observation of your own.
     With the profile of another model, requests use that model.
@@ -66,7 +66,7 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     if profile is None:
-        profile = shipped_profile(scenario.model)
+        profile = load_profile(Path(scenario.profile)) if scenario.profile else shipped_profile(scenario.model)
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
     return pair(scenario, profile)

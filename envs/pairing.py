@@ -22,7 +22,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.profile import CodecProfile, Machine, MeasuredRun, Profile, VariantProfile
+from drlctl.runtime.profiling.profile import Machine, MeasuredRun, Profile, VariantProfile, scaled_times
 from drlctl.runtime.topology import TierConfig
 
 
@@ -160,17 +160,12 @@ def _slowed(profile: Profile, factors: dict[str, float]) -> Profile:
     """The profile with all computations on a tier multiplied by its factor."""
     device, edge = factors.get("device", 1.0), factors.get("edge", 1.0)
     difficulty, files = profile.difficulty, profile.files
-    if files is not None:
-        slowed = {
-            tier: (factors.get(tier, 1.0) * one, factors.get(tier, 1.0) * per_byte) for tier, (one, per_byte) in files.decode_s.items()
-        }
-        files = msgspec.structs.replace(files, decode_s=slowed)
     return msgspec.structs.replace(
         profile,
         variants={name: _slowed_variant(info, factors) for name, info in profile.variants.items()},
         lookup_s=profile.lookup_s * device,
         thumbnail_s=profile.thumbnail_s * device,
-        files=files,
+        files=files.scaled(factors) if files is not None else None,
         edge_lookup_s=profile.edge_lookup_s * edge,
         edge_lookup_s_per_byte=profile.edge_lookup_s_per_byte * edge,
         difficulty=msgspec.structs.replace(difficulty, look_s=difficulty.look_s * device) if difficulty is not None else None,
@@ -180,9 +175,9 @@ def _slowed(profile: Profile, factors: dict[str, float]) -> Profile:
 def _slowed_variant(info: VariantProfile, factors: dict[str, float]) -> VariantProfile:
     return msgspec.structs.replace(
         info,
-        stage_s=_times(info.stage_s, factors),
-        head_s=_times(info.head_s, factors),
-        codecs={name: _slowed_codec(codec, factors) for name, codec in info.codecs.items()},
+        stage_s=scaled_times(info.stage_s, factors),
+        head_s=scaled_times(info.head_s, factors),
+        codecs={name: codec.scaled(factors) for name, codec in info.codecs.items()},
         runs={tier: {key: _slowed_run(run, factors.get(tier, 1.0)) for key, run in runs.items()} for tier, runs in info.runs.items()},
     )
 
@@ -191,20 +186,14 @@ def _slowed_run(run: MeasuredRun, factor: float) -> MeasuredRun:
     return msgspec.structs.replace(run, seconds=run.seconds * factor)
 
 
-def _slowed_codec(codec: CodecProfile, factors: dict[str, float]) -> CodecProfile:
-    return msgspec.structs.replace(codec, encode_s=_times(codec.encode_s, factors), decode_s=_times(codec.decode_s, factors))
-
-
-def _times(seconds: dict[str, tuple[float, ...]], factors: dict[str, float]) -> dict[str, tuple[float, ...]]:
-    return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
-
-
 # ---------------------------------------------------------------- checks
 
 
 def _again(scenario: Scenario, profile: Profile) -> str:
     if profile.table:
         return f"{profile.table} does not have it, and `drlctl profile` can measure only a model with a network"
+    if profile.of_running_nodes:
+        return f"measure again with `drlctl profile {scenario.name}.toml` and an --address for each node"
     file = scenario.name if scenario.name in shipped_scenarios() else f"{scenario.name}.toml"
     return f"measure a new one with `drlctl profile {file} --model {profile.model}`"
 

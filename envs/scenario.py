@@ -12,7 +12,7 @@ import msgspec
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.runtime.config import check_ranges, decode_config, load_toml, locate_files
+from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, NotNegative
@@ -94,6 +94,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """One sentence for reports."""
     model: str = "digits-cnn"
     """Model that the requests use. The scenario's times hold for it; `--model` stretches them for a slower one."""
+    profile: FilePath = ""
+    """Profile of the machines that the scenario is for, as `drlctl profile --address` writes it. Default: any that fits the model."""
     other_models: tuple[str, ...] = ()
     """Further models that the same nodes serve."""
     topology: Topology = Topology()

@@ -192,7 +192,7 @@ def _metrics(summary: Summary, wins: list[str], losses: list[str]) -> None:
 
 def _caveats(summary: Summary) -> list[str]:
     caveats = [*seeds_notice(summary), *fallback_notice(summary), *host_notice(summary), *summary.emulation, *summary.modelled]
-    caveats += left_out_notice(summary.not_modelled)
+    caveats += [*summary.nodes, *left_out_notice(summary.not_modelled)]
     if summary.system == "simulated":
         caveats.insert(0, "SIMULATED: all figures come from a simulator, none from a live system")
     caveats += [f"INCOMPLETE: {line}" for line in lost_episodes(summary)]

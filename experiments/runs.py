@@ -57,6 +57,8 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The policy with which the others are compared; None if that is the learned one."""
     best_heuristic: str | None = None
     """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by the results of the run."""
+    nodes: tuple[str, ...] = ()
+    """Sentences about the nodes, if they were running before."""
 
 
 class RunFolder:
@@ -97,6 +99,7 @@ def create_run(
     reference: str | None = None,
     name: str | None = None,
     now: datetime | None = None,
+    nodes: Sequence[str] = (),
 ) -> RunFolder:
     """Create a run folder below `root` with run.json and scenario.toml.  `scenario` is the evaluated one.
 
@@ -116,6 +119,7 @@ def create_run(
         versions=collect_versions(),
         learned=learned,
         reference=reference,
+        nodes=tuple(nodes),
     )
     write_json(folder.info, info)
     write_atomically(folder.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())

@@ -84,6 +84,7 @@ def summarise(
         versions=info.versions,
         system=records[0].system,
         emulation=tuple(scenario.topology.emulation_notice()),
+        nodes=info.nodes,
         modelled=MODELLED,
         kept_awake=any(record.kept_awake for record in records),
         not_modelled=not_modelled(scenario),

@@ -104,6 +104,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     system: SystemKind
     emulation: tuple[str, ...]
     """One sentence for each emulated part of the topology."""
+    nodes: tuple[str, ...] = ()
+    """Sentences about the nodes, if they were running before."""
     modelled: tuple[str, ...]
     """One sentence for each figure that is modelled, not measured."""
     kept_awake: bool = False

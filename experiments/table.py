@@ -64,7 +64,7 @@ def difference_meaning(summary: Summary) -> list[str]:
 def print_summary(summary: Summary, stream: TextIO, *, wide: bool = False) -> None:
     """Print what is emulated, the table (all columns if `wide`) and the conclusions."""
     simulated = ["SIMULATED: no live system took part"] if summary.system == "simulated" else []
-    print_lines([*simulated, *summary.emulation, *left_out_notice(summary.not_modelled), *host_notice(summary)], stream)
+    print_lines([*simulated, *summary.nodes, *summary.emulation, *left_out_notice(summary.not_modelled), *host_notice(summary)], stream)
     print_grid(comparison_grid(summary), stream, wide=wide)
     print_lines(difference_meaning(summary), stream)
     if rows := job_rows(summary):

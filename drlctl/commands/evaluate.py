@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import (
+    InsecureOption,
     JsonOption,
     ModelOption,
     NameOption,
@@ -41,6 +42,14 @@ def command(
             autocompletion=complete_bundle,
         ),
     ] = None,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Address of a running device, for a scenario of `drlctl profile --address`; those of edge and cloud may follow"
+            " [default: start nodes on this host]."
+        ),
+    ] = None,
+    insecure: InsecureOption = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
     episodes: Annotated[int, typer.Option(min=2, help="With --simulated: number of episodes.")] = 200,
     ray: RayOption = "",
@@ -81,6 +90,8 @@ def command(
 
     scenarios, bundles = scenario or ["congested"], bundle or []
     if simulated:
+        if address:
+            raise typer.BadParameter("--simulated uses no nodes; give only one of both", param_hint="--address")
         if seeds:
             raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
         from drlctl.console.output import note, print_json
@@ -101,14 +112,16 @@ def command(
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
     from drlctl.experiments.table import print_summary
-    from drlctl.workflows.evaluation import evaluate_live
+    from drlctl.system.remote import find_nodes
+    from drlctl.workflows.evaluation import evaluate_live, remote_pair
     from drlctl.workflows.own_policies import import_policies
     from drlctl.workflows.policies import bundled_model
     from drlctl.workflows.profiling import ensure_pair
 
     for line in left_out_notice(not_modelled(chosen)):
         note(line)
-    chosen, fitting = ensure_pair(chosen, model or bundled_model(only), profile)
+    chosen, fitting = (remote_pair if address else ensure_pair)(chosen, model or bundled_model(only), profile)
+    nodes = find_nodes(address, chosen, insecure=insecure, profile=fitting) if address else None
     with ProgressLine() as progress:
         folder, summary = evaluate_live(
             chosen,
@@ -121,6 +134,7 @@ def command(
             num_requests=requests,
             root=out,
             name=name,
+            nodes=nodes,
             progress=progress,
         )
     if as_json:

@@ -73,6 +73,7 @@ def command(
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", *(["tensorboard"] if tensorboard else []), *(["ray"] if ray else []))
+    from drlctl.agents.hardware import hardware_of
     from drlctl.agents.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import not_trained_on, training_notice
     from drlctl.workflows.policy_training import Training, forget_checkpoints, free_folder, has_result, train_seeds
@@ -113,10 +114,13 @@ def command(
         ]
         print_json(shown[0] if seeds == 1 else shown)
     else:
-        _print_results(scenario, results)
+        if fitting.of_running_nodes:
+            for line in hardware_of(chosen, fitting).describe():
+                note(f"trained for {line}")
+        _print_results(f"evaluate {scenario} --address DEVICE" if fitting.of_running_nodes else f"up {scenario}", results)
 
 
-def _print_results(scenario: str, results: list[Trained]) -> None:
+def _print_results(next_command: str, results: list[Trained]) -> None:
     """The costs, and the next command."""
     from drlctl.console.output import note, print_text
     from drlctl.experiments.metrics import saving_text
@@ -132,4 +136,4 @@ def _print_results(scenario: str, results: list[Trained]) -> None:
     else:
         print_text("mean cost per request in the simulator")
         print_grid(seeds_table(results))
-    print_text(f"next: drlctl up {scenario} --bundle {best.bundle}")
+    print_text(f"next: drlctl {next_command} --bundle {best.bundle}")

@@ -38,12 +38,12 @@ def new_profile_path(model: str, scenario: Scenario) -> Path:
 def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> Pair | None:
     """The scenario with a profile of `model` (default: the scenario's), from a file that exists.
 
-    With `path` it is this file, which also decides the model.  Otherwise it is the first that fits: the user's own, then the shipped one;
-    None if there is none.  Prints why others do not fit, stretched times, and steal time.
+    With `path`, or if the scenario names one, it is this file, which also decides the model.  Otherwise it is the first that fits: the
+    user's own, then the shipped one; None if there is none.  Prints why others do not fit, stretched times, and steal time.
     Raises InvalidProfile for a `path` that does not fit, and InvalidConfig for a scenario that cannot run with the model.
     """
-    if path is not None:
-        return _noted(scenario, _read(scenario, model, path))
+    if path is not None or scenario.profile:
+        return _noted(scenario, _read(scenario, model, path or Path(scenario.profile)))
     for candidate in _candidates(scenario, model or scenario.model):
         shipped = candidate.parent == PROFILE_DIR
         name = f"the profile of {candidate.stem!r} that comes with drlctl" if shipped else str(candidate)

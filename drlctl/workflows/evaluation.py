@@ -12,14 +12,18 @@ import msgspec
 from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.console.extras import installed
 from drlctl.console.output import note
+from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.comparison import Matchup, compare
 from drlctl.experiments.evaluate import EpisodeProgress, ShowEpisode, for_evaluation
 from drlctl.experiments.runs import RunFolder, create_run
 from drlctl.experiments.standings import RoundPrinter
 from drlctl.experiments.summary import Summary
+from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
+from drlctl.system.profiles import find_pair
+from drlctl.system.remote import RemoteNodes, on_running_nodes
 from drlctl.workflows.matchup import live_matchup
 from drlctl.workflows.policies import LEARNED, default_names, reference_policy
 
@@ -36,18 +40,23 @@ def evaluate_live(
     num_requests: int | None = None,
     root: Path,
     name: str | None = None,
+    nodes: RemoteNodes | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names` (default: `default_names`) and the bundle.  Other defaults are the scenario's.
 
-    `own`: heuristics of the user, by name; `reference`: see `reference_policy`.
+    `own`: heuristics of the user, by name; `reference`: see `reference_policy`; `nodes`: see `live_matchup`.
     report.html and its figures need the extra `report`; without it the folder has none.
 
     Raises what `live_matchup`, `create_run` and `compare` raise.
     """
+    if profile.of_running_nodes and nodes is None:
+        raise InvalidProfile(
+            "the profile is of running nodes, and new ones here would have other speeds and links; add --address DEVICE or --simulated"
+        )
     evaluated = for_evaluation(with_evaluation(scenario, seeds, num_requests))
     against = reference_policy(names, reference, evaluated, bundle is not None)
-    with live_matchup(evaluated, profile, names or default_names(evaluated), bundle, own) as matchup:
+    with live_matchup(evaluated, profile, names or default_names(evaluated), bundle, own, nodes) as matchup:
         learned = LEARNED if bundle is not None else None
         folder = create_run(
             root,
@@ -57,6 +66,7 @@ def evaluate_live(
             learned=learned,
             reference=against,
             name=name,
+            nodes=nodes.notices if nodes is not None else (),
         )
         save_profile(profile, folder.profile)
         summary = run_rounds(matchup, folder, progress)
@@ -66,6 +76,17 @@ def evaluate_live(
         progress("writing the report", 1.0)
         write_report(folder)
     return folder, summary
+
+
+def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
+    """`find_pair` for running nodes, without emulation.  Raises InvalidProfile unless the profile is of such nodes."""
+    found = find_pair(on_running_nodes(scenario), model, path) if path or scenario.profile else None
+    if found is None or not found.profile.of_running_nodes:
+        raise InvalidProfile(
+            f"scenario {scenario.name!r} has no profile of running nodes; run `drlctl profile` with an --address for each node, and"
+            " evaluate the scenario that it writes"
+        )
+    return Pair(on_running_nodes(found.scenario), found.profile)
 
 
 def run_rounds(matchup: Matchup, folder: RunFolder, progress: Progress) -> Summary:

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from drlctl.agents.bundle import Bundle, load_bundle
+from drlctl.agents.hardware import hardware_of
 from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned import BundlePolicy
@@ -33,6 +34,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.serving.fallback import save_cost_model
 from drlctl.serving.served import served_bundle
 from drlctl.system.cluster import NODE_ENTRY
+from drlctl.system.remote import RemoteNodes
 from drlctl.workflows.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
 
 CHOICE_SEEDS = range(600_000, 600_064)
@@ -48,6 +50,7 @@ def live_matchup(
     names: Sequence[str],
     bundle_path: Path | None,
     own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
+    nodes: RemoteNodes | None = None,
 ) -> Iterator[Matchup]:
     """An evaluation on live nodes and in the simulator; the daemon of the bundle runs inside the `with` block.
 
@@ -55,6 +58,7 @@ def live_matchup(
     heuristic chooses among all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price
     on the catalogue.
     `own`: heuristics beside those of drlctl, by name.
+    `nodes`: use these, with the fallback that they have, and start none.  The bundle then decides in this process, like the heuristics.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
     """
@@ -66,7 +70,8 @@ def live_matchup(
     all_decisions = build_cost_model(profile, scenario)
     if bundle is not None:
         bundle.check_decides(all_decisions)
-        for line in bundle.other_origin(scenario.name, all_decisions):
+        other_hardware = bundle.manifest.provenance.hardware.differences(hardware_of(scenario, profile))
+        for line in (*bundle.other_origin(scenario.name, all_decisions), *other_hardware):
             note(line)
     learned = learned_rule(bundle, scenario) if bundle is not None else None
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
@@ -77,16 +82,21 @@ def live_matchup(
     with contextlib.ExitStack() as stack:
         cost_model = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drlctl-"))) / "cost-model.json"
         save_cost_model(catalogue, cost_model)
+        if bundle is not None:
+            simulated[LEARNED] = BundlePolicy(bundle)
         live: dict[str, Policy | RemotePolicy] = dict(simulated)
-        if bundle is not None and bundle_path is not None:
+        if bundle_path is not None and nodes is None:
             daemon = stack.enter_context(served_bundle(bundle_path))
             live[LEARNED] = RemotePolicy(name=LEARNED, endpoint=str(daemon.ready["address"]))
-            simulated[LEARNED] = BundlePolicy(bundle)
         fallback = QueuePrice(catalogue)
         yield Matchup(
             scenario=scenario,
             policies=with_tau_rules(names, live, scenario, learned),
-            make_system=lambda: launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model)),
+            make_system=lambda: (
+                nodes.system(scenario, profile, SPLIT)
+                if nodes is not None
+                else launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
+            ),
             simulated_policies=with_tau_rules(names, simulated, scenario, learned),
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
             fallback=fallback,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -12,8 +13,8 @@ from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.pairing import Pair, for_model, pair, stretch_notice
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario, max_attempts
-from drlctl.runtime.artifacts.examples import Examples, load_sample, load_sample_results
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.examples import load_sample, load_sample_results
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.energy.meter import metered
 from drlctl.runtime.energy.nvml import NvmlMeter
 from drlctl.runtime.energy.rapl import RaplMeter
@@ -31,7 +32,7 @@ from drlctl.runtime.profiling.inspection import (
     profile_difficulty,
 )
 from drlctl.runtime.profiling.loading import measure_loading
-from drlctl.runtime.profiling.profile import Machine, Profile, save_profile
+from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
@@ -77,16 +78,25 @@ def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Resid
     Raises MissingExtra if the model is not built and cannot be, UnknownModel for a model without data, SystemFailure if a node does not
     start.
     """
-    model_dir = ensure_model(scenario.model, progress=progress)
-    variants_of_it = load_manifest(model_dir).variants
-    for variant in variants_of_it:
-        load_sample_results(model_dir, "validation", variant)  # raises for a model without data, before minutes of measurements
-    progress("memory of each variant when loaded", 0.0)
-    loaded = {variant: loaded_bytes(model_dir, variant) for variant in variants_of_it}
+    loaded = variant_memory(ensure_model(scenario.model, progress=progress), progress)
     with started_nodes(scenario) as nodes:
         profile, residuals = profile_nodes(scenario, nodes, progress)
+    return with_memory(profile, loaded), residuals
+
+
+def variant_memory(model_dir: Path, progress: Progress) -> dict[str, int]:
+    """Variant -> its bytes when loaded on this host.  Raises UnknownModel for a model without data."""
+    variants = load_manifest(model_dir).variants
+    for variant in variants:
+        load_sample_results(model_dir, "validation", variant)  # raises before minutes of measurements
+    progress("memory of each variant when loaded", 0.0)
+    return {variant: loaded_bytes(model_dir, variant) for variant in variants}
+
+
+def with_memory(profile: Profile, loaded: Mapping[str, int]) -> Profile:
+    """The profile with the result of `variant_memory`."""
     variants = {name: msgspec.structs.replace(info, loaded_bytes=loaded[name]) for name, info in profile.variants.items()}
-    return msgspec.structs.replace(profile, variants=variants), residuals
+    return msgspec.structs.replace(profile, variants=variants)
 
 
 def started_nodes(scenario: Scenario) -> RunningNodes:
@@ -107,23 +117,25 @@ def profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -
     return msgspec.structs.replace(profile, kept_awake=awake), residuals
 
 
-def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
-    model_dir = ensure_model(scenario.model)
-    measured = measure_profile(
-        nodes.addresses,
-        model_dir,
+def measure_stages(scenario: Scenario, addresses: Mapping[str, str], progress: Progress, *, insecure: bool = False) -> Profile:
+    """`measure_profile` with the scenario's model and codecs."""
+    return measure_profile(
+        addresses,
+        ensure_model(scenario.model),
         scenario=scenario.name,
         scenario_digest=scenario.topology_digest(),
         codecs=scenario.techniques.codecs + scenario.techniques.picture_codecs,
         max_attempts=max_attempts(scenario),
         progress=progress,
+        insecure=insecure,
     )
+
+
+def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
+    model_dir, measured = ensure_model(scenario.model), measure_stages(scenario, nodes.addresses, progress)
     progress("calibrating the simulator on real requests", 0.9)
     manifest, examples = load_manifest(model_dir), load_sample(model_dir, "test")
-    measured = _with_lookups(measured, scenario.topology, manifest, examples)
-    slowdown = scenario.topology.device.slowdown_for(manifest.full_reference_s)
-    measured = msgspec.structs.replace(measured, difficulty=profile_difficulty(model_dir, slowdown), loading=measure_loading(model_dir))
-    measured = _with_machines(measured, scenario.topology, manifest.full_reference_s)
+    measured = with_inspections(_with_machines(measured, scenario.topology, manifest.full_reference_s), scenario)
     light = calibration_scenario(scenario, measured)
     with (
         LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live,
@@ -142,21 +154,27 @@ def _with_machines(profile: Profile, topology: Topology, full_reference_s: float
     seconds = {tier: topology.tier(tier).full_model_s_for(full_reference_s) for tier in TIERS}
     return msgspec.structs.replace(
         profile,
-        machines={tier: Machine(full_model_s=full_s, emulated=full_s > full_reference_s) for tier, full_s in seconds.items()},
+        machines={
+            tier: msgspec.structs.replace(profile.machines[tier], full_model_s=full_s, emulated=full_s > full_reference_s)
+            for tier, full_s in seconds.items()
+        },
         host_full_model_s=full_reference_s,
         real_links=tuple(link for link in ("uplink", "wan") if not getattr(topology, link).emulated),
     )
 
 
-def _with_lookups(profile: Profile, topology: Topology, manifest: Manifest, examples: Examples) -> Profile:
-    """The profile with the times of cache look-ups on device and edge, and of the frame filter."""
-    full_reference_s = manifest.full_reference_s
+def with_inspections(profile: Profile, scenario: Scenario) -> Profile:
+    """The profile with times from this host: of loading, and, converted to its machines' speeds, of caches, filter and difficulty."""
+    model_dir, topology = ensure_model(scenario.model), scenario.topology
+    manifest, examples = load_manifest(model_dir), load_sample(model_dir, "test")
     inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
     file_for = manifest if examples.file_bytes() is not None else None
-    slowdown = topology.device.slowdown_for(full_reference_s)
-    edge_lookup_s, edge_lookup_s_per_byte = measure_payload_lookup_s(topology.edge.slowdown_for(full_reference_s))
+    slowdown, edge_slowdown = (max(1.0, profile.machines[tier].full_model_s / manifest.full_reference_s) for tier in TIERS[:2])
+    edge_lookup_s, edge_lookup_s_per_byte = measure_payload_lookup_s(edge_slowdown)
     return msgspec.structs.replace(
         profile,
+        difficulty=profile_difficulty(model_dir, slowdown),
+        loading=measure_loading(model_dir),
         lookup_s=measure_lookup_s(inputs, slowdown),
         thumbnail_s=measure_thumbnail_s(inputs, (topology.device.filter or FilterConfig()).side, slowdown, file_for),
         edge_lookup_s=edge_lookup_s,

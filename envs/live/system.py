@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from types import TracebackType
 from typing import NamedTuple
 
@@ -25,9 +25,10 @@ from drlctl.envs.system import JobReport, Step
 from drlctl.envs.workload import BACKGROUND_ID, BackgroundConfig, background_decision, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import DrlctlError, MalformedMessage, SystemFailure
+from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.inference.quality import CLASS, KINDS
 from drlctl.runtime.messages import (
+    TIERS,
     Decided,
     Decision,
     EpisodeStarted,
@@ -138,9 +139,15 @@ class LiveSystem:
     def __init__(
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
-        other_devices: Sequence[LiveSystem] = (),
+        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False,
     ) -> None:  # fmt: skip
-        """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`."""
+        """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
+
+        `edge_address` receives the background load; empty for none.  `insecure`: as in Context.
+        `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
+        """
+        tiers = map(scenario.topology.tier, TIERS)
+        self._is_guest, self._fresh = is_guest, is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
         self.scenario, self.job = scenario, job
         self.other_devices = tuple(other_devices)
         """The systems of other devices on the same nodes."""
@@ -160,17 +167,13 @@ class LiveSystem:
         self._current: _PendingDecision | None = None
         self._closing = False
         with ExitStack() as stack:
-            self._context = stack.enter_context(Context())
+            self._context = stack.enter_context(Context(insecure=insecure))
             self._device = self._context.dealer(device_address)
             stack.callback(self._device.close)
-            self._edge = self._context.dealer(edge_address)
-            stack.callback(self._edge.close)
-            self._router = self._context.router()
-            stack.callback(self._router.close)
+            self._edge = stack.enter_context(closing(self._context.dealer(edge_address))) if edge_address else None
             self._waker = Waker()
             stack.callback(self._waker.close)
-            self._poller = Poller([self._device, self._edge, self._router, self._waker])
-            self._controller_peer = b""
+            self._poller = Poller([self._device, self._waker, *([self._edge] if self._edge is not None else [])])
             self._stack = stack.pop_all()
         self._thread = threading.Thread(target=self._run, name="live-system", daemon=True)
         self._thread.start()
@@ -195,7 +198,7 @@ class LiveSystem:
     def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> Step:
         self._number = (self._number + 1) % (1 << EPISODE_BITS)
         episode = Episode(self.scenario, seed, self._number, self._examples)
-        start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or self._router.address)
+        start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
             self._current, self._started_seed = None, None
@@ -308,7 +311,7 @@ class LiveSystem:
 
     def _execute_order(self, order: Decided | _EpisodeOrder) -> None:
         if isinstance(order, Decided):
-            self._router.send(self._controller_peer, to_frames(order))
+            self._device.send(to_frames(order))
         else:
             self._send(self._device, to_frames(order.start))
             if len(order.episode.background_s):  # drops background requests of the last episode that still wait there
@@ -333,6 +336,7 @@ class LiveSystem:
                 waited_s=max(0.0, time.perf_counter() - episode.zero_s - float(arrival_s[index])),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
+                fresh=self._fresh,
                 with_output=self._judged is not None,
             )
             self._send(self._device, to_frames(submit, inputs))
@@ -349,7 +353,9 @@ class LiveSystem:
             )
             self._send(self._edge, to_frames(work, self._examples.inputs(index % len(self._examples.labels))))
 
-    def _send(self, dealer: Dealer, frames: list[Frame]) -> None:
+    def _send(self, dealer: Dealer | None, frames: list[Frame]) -> None:
+        if dealer is None:
+            raise SystemFailure("background load needs the address of the edge")
         until_s = time.perf_counter() + ANSWER_S
         while not dealer.send(frames):  # fails until the connection is there
             if time.perf_counter() > until_s or self._closing:
@@ -361,26 +367,21 @@ class LiveSystem:
             message, tensors = from_frames(frames)
             if isinstance(message, Outcome):
                 self._add_outcome(message, tensors)
+            elif isinstance(message, Observation):
+                self._add_observation(message)
             elif isinstance(message, EpisodeStarted):
                 with self._changed:
                     self._started_seed = message.seed
                     self._changed.notify_all()
-        while (frames := self._edge.recv()) is not None:
+        while self._edge is not None and (frames := self._edge.recv()) is not None:
             message, _ = from_frames(frames)
             if self._episode is not None and isinstance(message, Result | Failure) and self._episode.is_background(message.request_id):
                 self._episode.background_done += isinstance(message, Result)
                 self._episode.background_failed += isinstance(message, Failure)
-        while (received := self._router.recv()) is not None:
-            self._receive_observation(*received)
 
-    def _receive_observation(self, peer: bytes, frames: list[Frame]) -> None:
-        try:
-            message, _ = from_frames(frames)
-        except MalformedMessage:
-            return  # not from the device
-        index = self._episode.index_of(request_id_of(message.request_id)) if isinstance(message, Observation) and self._episode else None
-        if isinstance(message, Observation) and index is not None:
-            self._controller_peer = peer
+    def _add_observation(self, message: Observation) -> None:
+        index = self._episode.index_of(request_id_of(message.request_id)) if self._episode is not None else None
+        if index is not None:
             with self._changed:
                 observation = msgspec.structs.replace(message, request_id=index)
                 self._pending.append(_PendingDecision(observation, message.request_id, time.perf_counter()))

@@ -64,12 +64,26 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
+class Agreement(msgspec.Struct, frozen=True, kw_only=True):
+    """Median latency of the requests with one decision, live and in the calibrated simulator."""
+
+    decision: Decision
+    num_requests: int
+    live_s: float
+    simulated_s: float
+
+    @property
+    def error_fraction(self) -> float:
+        """Positive if the simulator is too slow."""
+        return self.simulated_s / self.live_s - 1
+
+
 def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """The scenario with a light load, and without caches, tenants, background load and training job.
 
-    If the profile's model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
+    If the profile's model takes longer than `USUAL_S` on the device, or an input on a real link, there are fewer requests, at a lower rate.
     """
-    pace = 1.0 if profile is None else max(1.0, _device_only_s(profile) / USUAL_S)
+    pace = 1.0 if profile is None else max(USUAL_S, _device_only_s(profile), _sending_s(profile)) / USUAL_S
     workload = msgspec.structs.replace(
         scenario.workload,
         num_requests=max(MIN_REQUESTS, round(NUM_REQUESTS / pace)),
@@ -84,9 +98,12 @@ def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> 
 def calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
     """Device-only, edge-only and cloud-only with the fastest variant."""
     variant = min(profile.variants, key=lambda name: sum(profile.variants[name].stage_s["device"]))
-    exit = len(profile.exit_ends) - 1
-    end = profile.exit_ends[exit]
-    return tuple(Decision(model=profile.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
+    return profile.on_each_tier(variant)
+
+
+def _sending_s(profile: Profile) -> float:
+    """Seconds of an input on the slower link of running nodes; 0 for other nodes."""
+    return profile.input_bytes / min(profile.uplink.rate_bytes_per_s, profile.wan.rate_bytes_per_s) if profile.of_running_nodes else 0.0
 
 
 def _device_only_s(profile: Profile) -> float:
@@ -123,6 +140,32 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
             " profile again when the host is idle"
         )
     return calibrated, fit
+
+
+def check_calibration(profile: Profile, scenario: Scenario, live: System) -> list[Agreement]:
+    """Compare the simulator with requests that it was not fitted to.  `live` as for `calibrate`.
+
+    They run the full model on each tier, cut between device and edge if that can meet the deadline, and with a codec for the input.
+    """
+    variant, end, seed = profile.full_variant, profile.num_stages, CALIBRATION_SEED + 1
+    info, decisions, cut = profile.variants[variant], list(profile.on_each_tier(variant)), profile.narrowest_cut(variant)
+    if cut and info.cut_bytes[cut] / profile.uplink.rate_bytes_per_s < scenario.workload.deadline_s:
+        decisions.append(msgspec.structs.replace(decisions[1], cuts=(cut, end)))
+    if info.codecs:
+        decisions.append(msgspec.structs.replace(decisions[1], codec=min(info.codecs, key=lambda name: info.codecs[name].cut_bytes[0])))
+    measured = _measure(live, tuple(decisions), seed)
+    simulated = _simulate(profile, calibration_scenario(scenario, profile), measured, seed)
+    answered = [key for key, outcome in simulated.items() if outcome.status == measured[key].status == "ok"]
+    return [
+        Agreement(
+            decision=decision,
+            num_requests=len(keys),
+            live_s=statistics.median(measured[key].latency_s for key in keys),
+            simulated_s=statistics.median(simulated[key].latency_s for key in keys),
+        )
+        for decision in decisions
+        if (keys := [key for key in answered if measured[key].decision == decision])
+    ]
 
 
 def _total_s(overheads: Overheads) -> float:
@@ -175,8 +218,8 @@ def _hops(outcome: Outcome) -> int:
     return sum(sent > 0 for sent in outcome.link_bytes)
 
 
-def _measure(live: System, decisions: tuple[Decision, ...]) -> dict[int, Outcome]:
-    step = live.reset(CALIBRATION_SEED)
+def _measure(live: System, decisions: tuple[Decision, ...], seed: int = CALIBRATION_SEED) -> dict[int, Outcome]:
+    step = live.reset(seed)
     outcomes = list(step.outcomes)
     turns = itertools.cycle(decisions)
     while step.observation is not None:
@@ -185,7 +228,7 @@ def _measure(live: System, decisions: tuple[Decision, ...]) -> dict[int, Outcome
     return {outcome.request_id: outcome for outcome in outcomes}
 
 
-def _simulate(profile: Profile, light_load: Scenario, measured: dict[int, Outcome]) -> dict[int, Outcome]:
+def _simulate(profile: Profile, light_load: Scenario, measured: dict[int, Outcome], seed: int = CALIBRATION_SEED) -> dict[int, Outcome]:
     system = EventSystem(light_load, profile, split="test")
     decisions = {request_id: outcome.decision for request_id, outcome in measured.items() if outcome.decision is not None}
-    return {outcome.request_id: outcome for outcome in system.replay(CALIBRATION_SEED, decisions)}
+    return {outcome.request_id: outcome for outcome in system.replay(seed, decisions)}

@@ -43,6 +43,10 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     """Time until the episode's time zero. The message skips emulated delays, so that all nodes have the same time zero."""
     controller: str = ""
     """Address of the controller that decides this client's requests; empty: the device's fallback decides."""
+    decides: bool = False
+    """The client is its own controller: it receives each Observation, and answers with Decided on the same connection."""
+    is_guest: bool = False
+    """The nodes keep the caches and loaded models that clients share, even if no other client is present."""
     client: int = 0
     """The sender's number of the client, as in Work."""
 
@@ -132,6 +136,10 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     links: tuple[LinkView, ...]
     counters: dict[str, int]
     models: tuple[str, ...]
+    host: str = ""
+    """Name of the node's host."""
+    processor: str = ""
+    """Its processor, and the cores that the node may use."""
     neighbours: tuple[NodeTelemetry, ...] = ()
     """Latest telemetry of the reachable neighbours to which this node may offload work."""
     providers: dict[str, tuple[str, ...]] = {}

@@ -12,7 +12,7 @@ at once. It looks in the result cache after the decision, because the decision i
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
 unfinished requests fail at once (`peer_lost`), and the nodes above drop them without an answer.
 
-Each client's episode names a controller. Clients without an episode use the device's own.
+Each client's episode names a controller, or the client itself. Clients without an episode use the device's own.
 """
 
 from __future__ import annotations
@@ -154,6 +154,8 @@ class DeviceMachine(NodeMachine):
                     request_id=request_id, client=client, status="bad_input", message="a device node expects Submit, got Work"
                 )
                 return [self._down.control(event.peer, refusal, event.at_s)]
+            case "down", Decided() as decided if event.peer == self._deciding_client(decided.request_id):
+                return self._on_decided(decided.request_id, decided.decision, decided.decided_by, event.at_s)
             case "controller", Decided() | Refused() as answer if event.peer == self._controller_of(answer.request_id):
                 self._strikes[event.peer] = 0
                 if isinstance(answer, Decided):
@@ -297,7 +299,10 @@ class DeviceMachine(NodeMachine):
         task.observation, task.asked_at_s = observation, at_s
         controller = self._controller_of(task.request_id)
         if not controller:
-            return self._fall_back(task.request_id, at_s)
+            if self._deciding_client(task.request_id) is None:
+                return self._fall_back(task.request_id, at_s)
+            heapq.heappush(self._asked, (at_s + self._decision_budget_s, task.request_id))
+            return [Send(target="down", peer=task.peer, frames=to_frames(observation))]
         ask = self._to_controller(observation, controller)
         if self._strikes[controller] >= CONTROLLER_STRIKES:
             self.counters["controller_down"] += 1
@@ -309,6 +314,11 @@ class DeviceMachine(NodeMachine):
         """Address of the controller for this request; empty for none."""
         client = self._clients.get(client_of(request_id))
         return self._controller if client is None or client.controller is None else client.controller
+
+    def _deciding_client(self, request_id: int) -> bytes | None:
+        """The peer whose request this is, if it is its own controller."""
+        client = self._clients.get(client_of(request_id))
+        return client.peer if client is not None and client.decides else None
 
     def _on_decided(self, request_id: int, decision: Decision, decided_by: DecidedBy, at_s: float) -> list[Instruction]:
         task = self._awaiting(request_id)
@@ -627,7 +637,7 @@ class DeviceMachine(NodeMachine):
 
     def _on_start_episode(self, peer: bytes, start: StartEpisode, at_s: float) -> list[Instruction]:
         client = self._clients.find(peer, start.client)
-        client.controller = start.controller.encode()
+        client.controller, client.decides = start.controller.encode(), start.decides
         addresses = frozenset(address for address in (self._controller, *self._clients.controllers) if address)
         self._strikes = Counter({address: self._strikes[address] for address in addresses if address != client.controller})
         return [UseControllers(addresses=addresses), *super()._on_start_episode(peer, start, at_s)]

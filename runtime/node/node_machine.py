@@ -585,7 +585,7 @@ class NodeMachine:
         client = self._clients.find(peer, start.client)
         client.asked_at_s = -math.inf
         out = self._forget(client, at_s)
-        if self._clients.is_alone(client, at_s) and not self._tasks and not self._measurements.waiting:
+        if not start.is_guest and self._clients.is_alone(client, at_s) and not self._tasks and not self._measurements.waiting:
             out += self._reset_shared_state()
         return [*out, *self._episodes.begin(client, start, self._neighbours_in_episode(peer, at_s), at_s), *self._episodes.answer()]
 

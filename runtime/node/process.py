@@ -12,6 +12,7 @@ import gc
 import logging
 import math
 import os
+import platform
 import signal
 import sys
 import time
@@ -28,6 +29,7 @@ import psutil
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
+from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
@@ -140,6 +142,8 @@ def build_machine(
         name=config.name,
         tier=config.tier,
         pid=os.getpid(),
+        host=platform.node(),
+        processor=describe_processor(),
         slowdown=own,
         has_fixed_times=tier.emulated,
         max_waiting=tier.max_waiting,

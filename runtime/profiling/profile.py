@@ -67,6 +67,15 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     correct: dict[str, tuple[tuple[str, ...], ...]]
     """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for lossless codecs."""
 
+    def scaled(self, factors: dict[str, float]) -> CodecProfile:
+        """The same with the times on each tier multiplied by its factor."""
+        return msgspec.structs.replace(self, encode_s=scaled_times(self.encode_s, factors), decode_s=scaled_times(self.decode_s, factors))
+
+
+def scaled_times(seconds: dict[str, tuple[float, ...]], factors: dict[str, float]) -> dict[str, tuple[float, ...]]:
+    """Times by tier, multiplied by the tier's factor if it has one."""
+    return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
+
 
 class MeasuredRun(msgspec.Struct, frozen=True):
     """Several stages that were measured in one go."""
@@ -129,6 +138,10 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
             return self.runs[tier][stages_key(start, stop)].seconds if start < stop else 0.0
         return sum(self.stage_s[tier][start:stop], 0.0)
 
+    def whole_s(self, tier: str) -> float:
+        """Seconds of all stages and the last head on a tier that has `stage_s`."""
+        return sum(self.stage_s[tier]) + self.head_s[tier][-1]
+
     @property
     def has_energy(self) -> bool:
         """Whether a table has the energy."""
@@ -179,6 +192,10 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
         """Mean size of the split's files."""
         return float(np.mean(self.num_bytes[split]))
 
+    def scaled(self, factors: dict[str, float]) -> FileProfile:
+        """The same with the times on each tier multiplied by its factor."""
+        return msgspec.structs.replace(self, decode_s=scaled_times({**self.decode_s}, factors))
+
 
 class LinkProfile(msgspec.Struct, frozen=True, kw_only=True):
     """One link, measured without other traffic."""
@@ -200,12 +217,21 @@ class Overheads(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
-    """Speed of one tier during the measurement."""
+    """One tier's node during the measurement."""
 
     full_model_s: float
     """Seconds of the full fp32 model, emulated slowdown included."""
     emulated: bool
     """Whether the tier was slowed down."""
+    node: str = ""
+    """Name of the node. This and the next two are empty if they are unknown."""
+    host: str = ""
+    processor: str = ""
+
+    def describe(self) -> str:
+        """The machine in words."""
+        where = f" on {self.host} ({self.processor})" if self.host else ""
+        return f"{self.full_model_s * 1e3:.1f} ms for the full model{', EMULATED' if self.emulated else ''}{where}"
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
@@ -258,6 +284,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds of the full fp32 model on the profiling host, without emulation; 0: unknown."""
     real_links: tuple[str, ...] = ()
     """Those of uplink and wan that were not emulated."""
+    of_running_nodes: bool = False
+    """Whether the nodes were given by their addresses, and not started for the measurement."""
     table: str = ""
     """The table that the measurements come from (runtime/profiling/tables). Such a model has no network that could run. Empty: measured."""
     table_cuts: tuple[int, ...] = ()
@@ -293,6 +321,25 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def num_stages(self) -> int:
         """S, the number of stages of the full model."""
         return self.exit_ends[-1]
+
+    @property
+    def full_variant(self) -> str:
+        """The variant that counts as the full model: fp32, or else the first."""
+        return "fp32" if "fp32" in self.variants else min(self.variants)
+
+    @property
+    def input_bytes(self) -> float:
+        """Mean size of an input on a link."""
+        return self.files.mean_bytes("test") if self.files is not None else self.variants[self.full_variant].cut_bytes[0]
+
+    def on_each_tier(self, variant: str) -> tuple[Decision, ...]:
+        """Device-only, edge-only and cloud-only with the last exit of a variant."""
+        end, exit = self.num_stages, len(self.exit_ends) - 1
+        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
+
+    def narrowest_cut(self, variant: str) -> int:
+        """The cut between two stages that has the fewest bytes; 0 for a model of one stage."""
+        return min(range(1, self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
 
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""

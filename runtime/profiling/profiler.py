@@ -25,7 +25,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Decision, LinkView, Result, Span, Tier, Work
 from drlctl.runtime.models.similarity import distance_correlation
 from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference
-from drlctl.runtime.profiling.profile import FileProfile, LinkProfile, Overheads, Profile, VariantProfile, write_bits
+from drlctl.runtime.profiling.profile import FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
@@ -56,6 +56,7 @@ def measure_profile(
     codecs: Sequence[str] = (),
     max_attempts: int = MAX_ATTEMPTS,
     progress: Progress = silent,
+    insecure: bool = False,
 ) -> Profile:
     """Measure the time of every stage of every variant on every tier, and the size of every cut, also with each of `codecs`.
 
@@ -68,13 +69,22 @@ def measure_profile(
     stolen: dict[Tier, float | None] = {}
     memory_bytes: dict[str, int] = {}
     providers: dict[str, dict[str, tuple[str, ...]]] = {}
-    with Context() as context:
+    machines: dict[str, Machine] = {}
+    with Context(insecure=insecure) as context:
         for index, tier in enumerate(TIERS):
             progress(f"timing {len(manifest.variants)} variants on the {tier}", index / 4)
             with Session(context, addresses[tier]) as session:
                 times[tier], stolen[tier] = least_disturbed(partial(_time_variants, session, manifest), max_attempts)
                 status = session.status()
                 memory_bytes[tier], providers[tier] = status.telemetry[0].memory_bytes, status.providers
+            stages_s, heads_s = times[tier].get("fp32") or times[tier][min(manifest.variants)]
+            machines[tier] = Machine(
+                full_model_s=sum(stages_s) + heads_s[-1],
+                emulated=status.emulated,
+                node=status.name,
+                host=status.host,
+                processor=status.processor,
+            )
         with Session(context, addresses["device"]) as session:
             links = session.status().links
     progress("privacy: distance correlation at each cut", 0.75)
@@ -102,6 +112,7 @@ def measure_profile(
         wan=_link_profile(links, 1),
         overheads=Overheads(),
         memory_bytes=memory_bytes,
+        machines=machines,
         host_steal=max((share for share in stolen.values() if share is not None), default=None),
     )
 

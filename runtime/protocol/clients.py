@@ -31,6 +31,8 @@ class Client:
     """Time zero of its episode."""
     controller: bytes | None = None
     """Address of the controller for its requests; None: the device's own controller."""
+    decides: bool = False
+    """Whether it is asked for the decisions of its requests, in place of a controller."""
 
 
 class Clients:

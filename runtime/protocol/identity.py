@@ -19,6 +19,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     tier: Tier
     pid: int
+    host: str = ""
+    processor: str = ""
     slowdown: float
     """1 on real hosts; more on emulated tiers."""
     has_fixed_times: bool = False

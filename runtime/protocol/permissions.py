@@ -51,13 +51,13 @@ MAX_LOGGED = 1000
 _FROM_CLIENTS = (Join, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery),
+    "client": (Submit, Decided, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery),
     "controller": (StatusQuery,),
-    "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery),
+    "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery, ManifestQuery, ChunkQuery),
     "peer": (Work, Ack, Ping, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery, SetTau, Contribution, Gossip, *_FROM_CLIENTS),
 }
 """Role -> messages that its holder may send to a node."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], Submit, StartEpisode))
+_COMMANDS = frozenset((*ALLOWED["trainer"], Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
 _DECISIONS = frozenset((Decided, Refused))
 
 

@@ -62,6 +62,8 @@ class StatusReporter:
             name=self._identity.name,
             tier=self._identity.tier,
             pid=self._identity.pid,
+            host=self._identity.host,
+            processor=self._identity.processor,
             emulated=self._identity.slowdown > 1 or (self._up is not None and self._up.emulated),
             telemetry=self.telemetry(at_s),
             links=self._up.link_views(at_s, self._up.outstanding_bytes) if self._up is not None else (),

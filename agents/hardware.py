@@ -1,0 +1,67 @@
+"""The machines and links for which a policy is trained."""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.envs.cost.model import median_rate
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.profiling.profile import Machine, Profile
+
+NOTABLE_RATIO = 1.5
+"""Ratio of two speeds from which they count as different.  Repeated measurements on a shared host differ by less."""
+
+
+class Link(msgspec.Struct, frozen=True, kw_only=True):
+    """A link as the simulator has it."""
+
+    rate_bytes_per_s: float
+    """Median rate away from the device."""
+    delay_s: float
+    """One way."""
+    emulated: bool
+    """Whether the figures are the scenario's; else they were measured."""
+
+    def describe(self) -> str:
+        """The link in words."""
+        return f"{self.rate_bytes_per_s * 8e-6:,.2f} Mbit/s, delay {self.delay_s * 1e3:.1f} ms{', EMULATED' if self.emulated else ''}"
+
+
+class Hardware(msgspec.Struct, frozen=True, kw_only=True):
+    """Machines by tier, and the links `uplink` and `wan`.  Both are empty if they are unknown."""
+
+    machines: dict[str, Machine] = {}
+    links: dict[str, Link] = {}
+
+    def describe(self) -> list[str]:
+        """A line for each machine and link."""
+        return [f"{name}: {part.describe()}" for name, part in self._parts().items()]
+
+    def differences(self, now: Hardware) -> list[str]:
+        """Warnings for a bundle that was trained for this hardware, a line for each machine or link that is notably faster or slower."""
+        parts = now._parts()
+        return [
+            f"the bundle was trained for another {name}: {trained.describe()}; here: {parts[name].describe()}"
+            for name, trained in self._parts().items()
+            if name in parts and max(_figure(trained), _figure(parts[name])) > NOTABLE_RATIO * min(_figure(trained), _figure(parts[name]))
+        ]
+
+    def _parts(self) -> dict[str, Machine | Link]:
+        return {**self.machines, **self.links}
+
+
+def _figure(part: Machine | Link) -> float:
+    return part.full_model_s if isinstance(part, Machine) else part.rate_bytes_per_s
+
+
+def hardware_of(scenario: Scenario, profile: Profile) -> Hardware:
+    """The hardware of a scenario and a profile that fit (envs/pairing.py)."""
+    links = {
+        name: Link(
+            rate_bytes_per_s=median_rate(config, measured, name, "up"),
+            delay_s=config.delay_s if config.emulated else measured.delay_s,
+            emulated=config.emulated,
+        )
+        for name, config, measured in (("uplink", scenario.topology.uplink, profile.uplink), ("wan", scenario.topology.wan, profile.wan))
+    }
+    return Hardware(machines=profile.machines, links=links)

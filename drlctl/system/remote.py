@@ -1,0 +1,148 @@
+"""Nodes that run already, given by their addresses: checks before a measurement, and episodes on them."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from drlctl.envs.live.system import LiveSystem
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import BackgroundConfig
+from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.fetch import fetch_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.store import ArtifactStore
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel
+from drlctl.runtime.messages import MAX_FILE_BYTES, TIERS, Decision, FitJob, StatusReport, Tier
+from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.requests import Requests
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context, is_local
+from drlctl.system.cluster import without_emulation
+
+NUM_ROUND_TRIPS = 9
+
+
+class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
+    """Running nodes that have passed the checks of `find_nodes`."""
+
+    addresses: dict[str, str]
+    """By tier."""
+    reports: dict[str, StatusReport]
+    """By tier."""
+    insecure: bool
+    notices: tuple[str, ...]
+    """What a reader of results from these nodes must know, a line each."""
+
+    def system(self, scenario: Scenario, profile: Profile, split: str = "test") -> LiveSystem:
+        """A system that sends the scenario's requests to the device, as one client among others.  Raises PeerLost if a node is gone."""
+        device, model_dir = self.addresses["device"], ensure_model(scenario.model)
+        with Context(insecure=self.insecure) as context, Session(context, device) as session:
+            _check_reaches_cloud(session.status())
+        manifest, examples = load_manifest(model_dir), load_sample(model_dir, split)
+        return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, insecure=self.insecure)
+
+
+def on_running_nodes(scenario: Scenario) -> Scenario:
+    """The scenario with one device, and without what only nodes of its own can have: emulation, background load and a training job."""
+    replace, real = msgspec.structs.replace, LinkConfig(emulated=False)
+    topology = replace(without_emulation(scenario.topology), uplink=real, wan=real, neighbour=real, num_devices=1, stretch=1.0)
+    evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it can take time from services here
+    background = BackgroundConfig(variant=scenario.background.variant)
+    return replace(scenario, topology=topology, evaluation=evaluation, background=background, job=None, fit=FitJob())
+
+
+def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool = False, profile: Profile | None = None) -> RemoteNodes:
+    """Check that the nodes at these addresses, in any order, serve the scenario's model to this host's key.
+
+    With their `profile` only the device is needed.  To measure one, so are its edge, its cloud and the right to time stages on all three.
+    Raises PeerLost for a node that does not answer, NotAllowed for a missing role, UnknownModel for another model, InvalidInput for wrong
+    tiers, and InvalidConfig if this host is too far from the device to decide in time.
+    """
+    found, reports = dict[str, str](), dict[str, StatusReport]()
+    with Context(insecure=insecure) as context:
+        for address in addresses:
+            with Session(context, address) as session:
+                report = session.status()
+            if report.tier in found:
+                raise InvalidInput(f"expected one {report.tier}, got {found[report.tier]} and {address}; leave one out")
+            if scenario.model not in report.models:
+                raise UnknownModel(
+                    f"the {report.tier} {report.name!r} serves {', '.join(report.models)}, but the requests are for {scenario.model!r};"
+                    " start the node with this scenario, or measure its model with `drlctl profile --model`"
+                )
+            found[report.tier], reports[report.tier] = address, report
+        needed: Sequence[Tier] = TIERS if profile is None else TIERS[:1]
+        if missing := [tier for tier in needed if tier not in found]:
+            raise InvalidInput(f"got addresses of {' and '.join(found)} only; add an --address for the {' and the '.join(missing)}")
+        _check_reaches_cloud(reports["device"])
+        model_dir = ensure_model(scenario.model)
+        manifest = load_manifest(model_dir)
+        variant, notices = min(manifest.variants), [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
+        with Session(context, found["device"]) as device:
+            in_cloud = Decision(model=manifest.model, variant=variant, cuts=(0, 0), exit=0)
+            Requests(device, load_sample(model_dir, "test")).send(in_cloud)
+            notices += _distance_notice(device, scenario.topology.decision_budget_s)
+        for tier in needed:
+            with Session(context, found[tier]) as session:
+                if session.status().counters.get("requests") == reports[tier].counters.get("requests"):
+                    raise InvalidInput(f"requests of the device do not reach the {tier} at {found[tier]}; give the one that it uses")
+                if profile is None:
+                    session.measure(manifest.model, variant, 0, 1, None, repeats=1)
+                with TemporaryDirectory(prefix="drlctl-") as folder:
+                    served, _ = fetch_manifest(session, manifest.model, ArtifactStore(Path(folder), MAX_FILE_BYTES))
+                notices += compare_builds(manifest, served, tier)
+    return RemoteNodes(addresses=found, reports=reports, insecure=insecure, notices=tuple(notices))
+
+
+def compare_builds(own: Manifest, served: Manifest, tier: Tier) -> list[str]:
+    """A warning if a node's model has other weights than this host's.  Raises UnknownModel if it has other stages or variants."""
+    cuts, served_cuts = ({name: info.cuts for name, info in each.variants.items()} for each in (own, served))
+    if (cuts, own.exit_ends) != (served_cuts, served.exit_ends):
+        raise UnknownModel(f"{own.model!r} has other stages or variants on the {tier} than here; use one build of it on all hosts")
+    if any(
+        (info.weights, info.segments) != (served.variants[name].weights, served.variants[name].segments)
+        for name, info in own.variants.items()
+    ):
+        return [f"{own.model!r} is another build on the {tier} than here, so its accuracy may differ from the profile's"]
+    return []
+
+
+def _check_reaches_cloud(device: StatusReport) -> None:
+    if len(device.telemetry) < len(TIERS):
+        raise PeerLost(
+            f"the device {device.name!r} does not reach the {TIERS[len(device.telemetry)]}; start it, and check --upstream and the keys"
+        )
+
+
+def _describe(report: StatusReport, profile: Profile | None) -> str:
+    before = profile.machines.get(report.tier) if profile is not None else None
+    change = f"; the profile is of ANOTHER machine: {before.describe()}" if before and before.processor != report.processor else ""
+    emulation = "; its speed or its link is EMULATED" if report.emulated else ""
+    return f"{report.tier}: running node {report.name!r} on {report.host} ({report.processor}){emulation}{change}"
+
+
+def _distance_notice(device: Session, budget_s: float) -> list[str]:
+    """A line about the way to a device that may be on another host.  Raises InvalidConfig if decisions from here would be late."""
+    if is_local(device.address):
+        return []
+    times_s = []
+    for _ in range(NUM_ROUND_TRIPS):
+        began_s = time.perf_counter()
+        device.status()
+        times_s.append(time.perf_counter() - began_s)
+    if min(times_s) > budget_s:
+        raise InvalidConfig(
+            f"a round trip to the device takes {min(times_s) * 1e3:.0f} ms, but it waits only {budget_s * 1e3:g} ms for a decision;"
+            " run this command nearer to it, or raise topology.decision_budget_s here and there"
+        )
+    return [
+        f"latencies include the way of inputs and decisions to the device; a round trip takes {statistics.median(times_s) * 1e3:.1f} ms"
+    ]
