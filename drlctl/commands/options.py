@@ -84,6 +84,9 @@ RayOption = Annotated[
         help="Run on this Ray cluster: HOST:PORT, or `auto` for the one that this host belongs to [default: on this host alone].",
     ),
 ]
+MaxDriftOption = Annotated[
+    float, typer.Option(help="Factor between measured and expected times from which the queue price decides; inf for never.")
+]
 LearningOption = Annotated[
     Path | None, typer.Option(help="Folder in which the controller records requests, and finds policies of `drlctl learn` [default: none].")
 ]

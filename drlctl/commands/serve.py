@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, LearningOption, OwnPolicyOption
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, LearningOption, MaxDriftOption, OwnPolicyOption
 from drlctl.console.completion import complete_bundle
 
 
@@ -37,9 +37,7 @@ def command(
         float | None,
         typer.Option(min=0.0, help="Age of telemetry, in seconds, from which the fallback decides [default: the scenario's peer timeout]."),
     ] = None,
-    max_drift: Annotated[
-        float, typer.Option(help="Factor between measured and expected times from which the queue price decides; inf for never.")
-    ] = 2.0,
+    max_drift: MaxDriftOption = 2.0,
     learning: LearningOption = None,
     older: Annotated[bool, typer.Option("--older", help="With keys: go back to a policy that is older than the last one in use.")] = False,
     grace: Annotated[float, typer.Option(min=0.0, help="Seconds after SIGTERM in which queued requests are answered.")] = 10.0,

@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import BundleOption, LearningOption, ModelOption, OwnPolicyOption, ProfileOption, ScenarioArgument, StateOption
+from drlctl.commands.options import (
+    BundleOption,
+    LearningOption,
+    MaxDriftOption,
+    ModelOption,
+    OwnPolicyOption,
+    ProfileOption,
+    ScenarioArgument,
+    StateOption,
+)
 
 if TYPE_CHECKING:
     from drlctl.envs.pairing import Pair
@@ -26,6 +35,7 @@ def command(
     policy: OwnPolicyOption = "",
     profile: ProfileOption = None,
     http: Annotated[str, typer.Option(help="HOST:PORT of the live page; port 0 is a free one.")] = "127.0.0.1:0",
+    max_drift: MaxDriftOption = 2.0,
     learning: LearningOption = None,
     state: StateOption = None,
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
@@ -53,16 +63,13 @@ def command(
     from drlctl.workflows.profiling import scenario_of
 
     configure()
-    if learning is not None and bundle is None:
-        raise typer.BadParameter("a learner improves a trained policy: give --bundle too", param_hint="--learning")
     chosen, path, logs = load_scenario(scenario), state_path(state), (logs or log_dir()).absolute()
     check_unpublished(path)
     trained = load_bundle(bundle) if bundle is not None else None
     if trained is not None:
         model = model or trained.manifest.cost_model.model
     pair = find_pair(chosen, model, profile)
-    _check_policy(policy, bundle is not None or pair is not None)
-    _check_profile(pair)
+    _check(pair, policy, bundle, learning)
     with contextlib.ExitStack() as stack:
         with ProgressLine() as progress:
             chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
@@ -76,7 +83,7 @@ def command(
         note(f"decisions by {policy or _decider(bundle, controller, pair is not None)}; logs in {logs}")
         served = bundle or (cost_model if policy or not controller else None)
         if served is not None:
-            options = ["--http", http, *(["--learning", str(learning)] if learning is not None else [])]
+            options = ["--http", http, "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
             daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "queue-price"), options))
             controller = str(daemon.ready["address"])
         with ProgressLine() as progress:
@@ -116,17 +123,15 @@ def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: object)
     )
 
 
-def _check_profile(pair: Pair | None) -> None:
-    """Raise InvalidProfile if the profile is only a table, without a network that nodes could run."""
-    if pair is not None:
-        pair.profile.check_runs_live()
-
-
-def _check_policy(policy: str, has_cost_model: bool) -> None:
-    """Raise InvalidInput if a policy of the user's own has no cost model, in which it finds the decisions."""
+def _check(pair: Pair | None, policy: str, bundle: Path | None, learning: Path | None) -> None:
+    """Raise InvalidProfile if the profile is only a table, and InvalidInput if a policy or a learner lacks what it needs."""
     from drlctl.runtime.errors import InvalidInput
 
-    if policy and not has_cost_model:
+    if pair is not None:
+        pair.profile.check_runs_live()
+    if learning is not None and (bundle is None or policy):
+        raise InvalidInput("a learner improves a trained policy: --learning needs --bundle, and no --policy")
+    if policy and bundle is None and pair is None:
         raise InvalidInput(f"{policy} needs the times of the decisions, but the model has no profile: `drlctl profile` measures one")
 
 

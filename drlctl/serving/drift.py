@@ -34,8 +34,10 @@ RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median is of the samples of this time, but of at least and at most so many."""
-REMEASURE_S, RISK_S = 2.0, 60.0
-"""During drift, an unused tier gets a request this often if the answer will be in time, and this often if it will not."""
+PROBE_S, RISK_S = 2.0, 60.0
+"""During drift, an unused tier that has drifted, or was never measured, gets a request this often; the second if that may be late."""
+PROBE_EVERY = 10
+"""At most one of so many requests is used for that."""
 LINK_AGE_S = 30.0
 """Older measurements of a link do not count."""
 SHORTEST_S = 1e-6
@@ -70,7 +72,7 @@ class DriftWatch:
         self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
         self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
         self._factors = dict.fromkeys(TIERS, 1.0)
-        self._now_s = 0.0
+        self._now_s, self._num_since_probe = 0.0, 0
         self._used_at_s: dict[Part, float] = {}
         self.rule = QueuePrice(self._model)
         self.drift: tuple[Drift, ...] = ()
@@ -114,20 +116,23 @@ class DriftWatch:
 
     def decide(self, observation: Observation) -> Decision:
         """The rule's decision; during drift now and then one that measures an unused tier.  Raises NoDecision."""
-        for tier in TIERS if self.beyond else ():
-            unused_s = self._now_s - self._used_at_s.setdefault(tier, self._now_s)
-            if unused_s >= REMEASURE_S and (decision := self._using(tier, observation, unused_s >= RISK_S)) is not None:
-                self._used_at_s[tier] = self._now_s
-                return decision
+        self._num_since_probe += 1
+        if self.beyond and self._num_since_probe >= PROBE_EVERY:
+            fitting = {drift.part for drift in self.drift} - self.beyond
+            for tier in sorted(TIERS, key=lambda tier: self._used_at_s.setdefault(tier, self._now_s)):
+                unused_s = self._now_s - self._used_at_s[tier]
+                if tier not in fitting and unused_s >= PROBE_S and (decision := self._using(tier, observation, unused_s >= RISK_S)):
+                    self._used_at_s[tier], self._num_since_probe = self._now_s, 0
+                    return decision
         return self.rule.decide(observation)
 
     def _using(self, tier: Tier, observation: Observation, is_overdue: bool) -> Decision | None:
-        """The cheapest decision that uses the tier and leaves a quarter of the deadline; if overdue, any that uses a drifted tier."""
+        """The cheapest decision that uses the tier and leaves half of the deadline; if overdue, any that uses a drifted tier."""
         raw = plain_state(observation)
         predicted = self.rule.predictor.run(raw)
         fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
         if not (is_overdue and tier in self.beyond):
-            fits &= predicted.latency_s[:, 0] <= 0.75 * observation.deadline_s
+            fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
         return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())] if fits.any() else None
 
 
@@ -155,7 +160,7 @@ def log_drift(device: str, before: frozenset[Part], watch: DriftWatch) -> list[s
         if drift.is_beyond_limit != (drift.part in before):
             text, level = ("drift begins", "warning") if drift.is_beyond_limit else ("drift ends", "info")
             log_state(text, {"device": device, "part": drift.part, "expected_s": drift.expected_s, "measured_s": drift.measured_s}, level)
-            sentences.append(f"{text} at {device}: {drift.describe()}")
+            sentences.append(f"{text}: {drift.describe()} (seen by {device})")
     return sentences
 
 

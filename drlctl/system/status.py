@@ -109,7 +109,7 @@ def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -
     controllers = [report.drift for report in processes.values() if isinstance(report, ControllerReport)]
     own = {name: report.drift for name, report in processes.items() if isinstance(report, StatusReport)}
     devices = [device for known in controllers or [own] for device in known.items()]
-    return [f"drift at {name}: {drift.describe()}" for name, parts in devices for drift in parts if drift.is_beyond_limit]
+    return [f"drift: {drift.describe()} (seen by {name})" for name, parts in devices for drift in parts if drift.is_beyond_limit]
 
 
 def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:

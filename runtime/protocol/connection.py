@@ -22,6 +22,8 @@ PROBE_BYTES = 4096
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
+CONFIRM_AFTER_S = 0.25
+"""The same after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
 QUIET_PERIODS, HURRIED = 2, 4
 """After a silence of this many periods, pings are sent this many times as often. Each gives TCP a reason to repeat a lost packet."""
 TRANSFER_TIMEOUT_S = 1.0
@@ -158,7 +160,8 @@ class Connection:
         self._next_ping_at_s = self._ping_after(at_s)
         self._forget_lost(at_s)
         sends = [self._ping(at_s)]
-        is_old = not self.estimator.is_current or self.estimator.age_s(at_s) > PROBE_AFTER_S
+        longest_s = CONFIRM_AFTER_S if self.estimator.has_dropped else PROBE_AFTER_S
+        is_old = not self.estimator.is_current or self.estimator.age_s(at_s) > longest_s
         if self.reachable(at_s) and not self._on_the_way and is_old:
             sends.append(self.probe(at_s))
         return sends

@@ -170,6 +170,8 @@ class LinkEstimator:
         self._measured_bytes = 0
         self.is_current = False
         """Whether the rate has been measured since the last restart of the link."""
+        self.has_dropped = False
+        """Whether the last rate of a real link was less than half of the one before. One lost packet can cause that."""
         self._sent: dict[int, tuple[float, int, float | None]] = {}
         self._busy_until_s = -math.inf
         self._pinged = False
@@ -188,6 +190,7 @@ class LinkEstimator:
             arrived_at_s = at_s - 2 * self.delay_s  # of payload and acknowledgement
             sending_s = arrived_at_s - max(sent_at_s, self._busy_until_s)
             self._busy_until_s = max(arrived_at_s, self._busy_until_s)
+            self.has_dropped = self.measured_at_s is not None and sending_s > 2 * num_bytes / self.rate_bytes_per_s
         self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
         self.measured_at_s, self.is_current, self._measured_bytes = at_s, True, num_bytes
 

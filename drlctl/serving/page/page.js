@@ -68,7 +68,7 @@ function drawState({ devices, drifts, learning, recent }) {
   const faults = present(devices.map(faultOf));
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
-    drifts.length && notice("warn", "Drift.", `${drifts.slice(0, 4).join(" ")} The queue price decides there, with the measured speeds.`),
+    drifts.length && notice("warn", "Drift.", `${drifts.slice(0, 4).map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
     learning && notice("", "Learning.", sentence(learning)),
   ];
   if (faults.length) showState("bad", "Fault", notices);
@@ -144,7 +144,8 @@ function chart(id, lines, format, least) {
   const { width, height } = find(`#${id} svg`).getBoundingClientRect();
   const spanS = Math.min(span_s, 60 * Math.ceil((at_s - (points[0]?.at_s ?? at_s - 1)) / 60));
   const top = roundedUp(Math.max(least, ...lines.flatMap((line) => points.map(line))));
-  const left = 8 + 7 * Math.max(format(top).length, format(top / 2).length);
+  const left = 12 + 7 * Math.max(format(top).length, format(top / 2).length);
+  if (width <= left) return;
   const x = (atS) => width - ((at_s - atS) / spanS) * (width - left);
   const y = (value) => height - 18 - (value / top) * (height - 26);
   const path = (line) => points.map((point, index) => {
@@ -232,6 +233,7 @@ function drawExplanation({ request, decider, deadline_s, parts_s, observation, c
     html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, decided by `, html("b", "", decider),
       `. ${result}; the deadline was ${time(deadline_s)}.`),
     observation && html("p", "soft", observed(observation)),
+    decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request measured an unused tier."),
     row("soft", candidates.length && "Predictions, best first", "", "latency", "accuracy", "cost", "cost to others", "policy prefers"),
     candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],
       bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),

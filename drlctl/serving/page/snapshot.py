@@ -89,9 +89,14 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         at_s=now_s,
         model=model.model,
         policy=f"{loaded.digest[:12]} for {bundle.manifest.provenance.scenario}" if bundle is not None else loaded.policy.name,
-        trained_for=[],
+        trained_for=bundle.manifest.provenance.hardware.describe() if bundle is not None else [],
         learning=supervisor.learning,
-        drifts=[f"At {name}, {part.describe()}." for name, parts in drift.items() for part in parts if part.is_beyond_limit],
+        drifts=[
+            part.describe() + (f" (seen by {name})" if len(drift) > 1 else "")
+            for name, parts in drift.items()
+            for part in parts
+            if part.is_beyond_limit
+        ],
         devices=[
             _view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ()))
             for device in supervisor.devices.copy().values()

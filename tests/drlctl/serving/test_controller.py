@@ -6,7 +6,6 @@ import math
 from functools import lru_cache
 
 import msgspec
-import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -63,7 +62,7 @@ def test_other_exits_difficulty_is_refused() -> None:
     usual = Controller(prepare(make_bundle()))
     assert usual.answer(make_observation(difficulty=(0.1,))).message == usual.answer(make_observation()).message
     with pytest.raises(InvalidBundle, match=r"fp32 exit 0, .* got predictions for no exit"):
-        usual.swap(prepare(make_bundle(cost_model=trained_model)))
+        usual.loaded.check_successor(prepare(make_bundle(cost_model=trained_model)))
 
 
 def test_other_features_are_refused() -> None:
@@ -73,7 +72,7 @@ def test_other_features_are_refused() -> None:
     for one, other in ((plain, cold), (cold, plain)):
         controller = Controller(prepare(make_bundle(cost_model=one)))
         with pytest.raises(InvalidBundle, match="trained on features"):
-            controller.swap(prepare(make_bundle(cost_model=other)))
+            controller.loaded.check_successor(prepare(make_bundle(cost_model=other)))
         assert controller.loaded.bundle.manifest.cost_model == one
 
 
@@ -101,7 +100,7 @@ def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
     others = msgspec.structs.replace(trained_model, job=msgspec.structs.replace(TRAITS, taus=(5, 50)))
     for bundle in (make_bundle(cost_model=others), make_bundle()):
         with pytest.raises(InvalidBundle, match=r"this scenario needs tau among 1, 5, 20"):
-            controller.swap(prepare(bundle))
+            controller.loaded.check_successor(prepare(bundle))
 
 
 @pytest.mark.parametrize("tier", ["edge", "cloud"])
@@ -152,16 +151,6 @@ def test_an_observation_without_reachable_decision_is_refused() -> None:
     assert (answer.by, answer.reason) == ("nobody", "no_decision")
 
 
-def test_swap_changes_the_next_answer() -> None:
-    """After `swap`, the new bundle decides."""
-    controller = Controller(prepare(make_bundle(seed=0)))
-    controller.swap(prepare(make_bundle(seed=1, scale=3.0)))
-    observations = [make_observation(uplink__rate_bytes_per_s=float(rate)) for rate in np.geomspace(1e4, 1e7, 20)]
-    answers = [controller.answer(observation).message for observation in observations]
-    policy = BundlePolicy(make_bundle(seed=1, scale=3.0))
-    assert answers == [Decided(request_id=1, decision=policy.decide(observation)) for observation in observations]
-
-
 def test_a_bundle_of_another_catalogue_is_refused() -> None:
     """A bundle for another catalogue is refused, and the old one stays in use."""
     controller = Controller(prepare(make_bundle()))
@@ -169,7 +158,7 @@ def test_a_bundle_of_another_catalogue_is_refused() -> None:
     fewer = make_cost_model().restrict(make_cost_model().decisions[:20])
     assert decisions_digest(fewer.decisions) != decisions_digest(make_cost_model().decisions)
     with pytest.raises(InvalidBundle, match="catalogue"):
-        controller.swap(prepare(make_bundle(cost_model=fewer)))
+        controller.loaded.check_successor(prepare(make_bundle(cost_model=fewer)))
     assert controller.loaded is before
 
 

@@ -9,10 +9,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, StatusReport
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport
 from drlctl.runtime.node.node_machine import NodeMachine
 from drlctl.runtime.protocol.ended_requests import MAX_KINDS, EndedRequests
 from drlctl.runtime.protocol.task import DeviceTask
@@ -84,7 +85,8 @@ def test_names_follow_the_conventions() -> None:
 
 def test_every_metric_has_values() -> None:
     """On a device with an edge above it."""
-    health = health_of(served_device())
+    health, drift = NodeHealth(), (Drift(part="edge", expected_s=0.01, measured_s=0.02),)
+    health.update(msgspec.structs.replace(served_device().status(0, 1.5), drift=drift))
     names = {family.name for family in text_string_to_metric_families(health.exposition().decode()) if family.samples}
     expected = {metric.name.removesuffix("_total") for metric in NODE_METRICS} - {"drlctl_node_model_loaded"}  # it has no model files
     assert expected <= names

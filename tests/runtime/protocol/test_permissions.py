@@ -65,7 +65,7 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (WORK, {"peer"}),
         (START, {"trainer"}),
         (MEASURE, {"trainer"}),
-        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer"}),
+        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "learner"}),
         (PUBLIC_FILE, {"client", "trainer", "peer"}),
         (SECRET_FILE, {"peer"}),
         (DECIDED, {"client"}),

@@ -20,6 +20,7 @@ from drlctl.runtime.messages import (
     Decided,
     Decision,
     Declined,
+    DeviceReport,
     EpisodeStarted,
     Failure,
     FitJob,
@@ -73,6 +74,7 @@ from drlctl.runtime.messages import (
     Wanted,
     Work,
 )
+from drlctl.runtime.protocol.feedback import ended_of
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, MAX_TENSOR_BYTES, from_frames, num_bytes, seal, to_frames, unseal
@@ -120,6 +122,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Result(request_id=1, exit=1, spans=(Span(queue_s=0.1), Span(handover_s=0.2, handover_bytes=(1, 2), handed_over=True))), [FLOATS]),
     (Failure(request_id=1, status="overload", message="full"), []),
     (Outcome(request_id=1, status="ok", decision=DECISION, breakdown=Breakdown(decision_s=0.1), latency_s=0.1), []),
+    (DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(ended_of(1, Outcome(request_id=1, status="ok")),)), []),
     (Ping(sequence=5), []),
     (Ping(sequence=5, beside=True), []),
     (Pong(sequence=5, nodes=(NodeTelemetry(tier="edge", backlog_s=0.1),), links=(LINK,)), []),

@@ -1,0 +1,135 @@
+"""Tests of drift: it is noticed, the corrected rule decides, and it ends."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from drlctl.envs.cost.comparison import Comparison
+from drlctl.envs.cost.model import LinkRange
+from drlctl.runtime.messages import Decided, DeviceReport, LinkView, NodeTelemetry, Observation
+from drlctl.serving.drift import link_times
+from drlctl.serving.fallback import DeviceFallback
+from drlctl.serving.page.explanation import explain
+from drlctl.serving.page.snapshot import snapshot
+from drlctl.serving.supervisor import SILENT_S, Supervisor
+from tests.drlctl.serving.world import World, device_of, share_on, supervised, true_model
+from tests.envs.profiles import make_observation
+
+
+def beyond(supervisor: Supervisor, name: str = "device") -> dict[str, float]:
+    return {drift.part: drift.ratio for drift in supervisor.drift[name] if drift.is_beyond_limit}
+
+
+@pytest.mark.parametrize(("rate", "times"), [(1e4, (0.03, 0.12)), (2e5, (0.025, 0.025)), (1e7, (0.021, 0.0201))])
+def test_a_link_is_compared_with_the_nearest_rate_of_its_training(rate: float, times: tuple[float, float]) -> None:
+    link = LinkView(rate_bytes_per_s=rate, delay_s=0.01, outstanding_bytes=0, age_s=0)
+    assert link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000) == pytest.approx(times)
+
+
+def test_the_cost_of_a_request_uses_the_expected_error() -> None:
+    ended, model = replace(supervised()[1].run(0.25)[0], latency_s=0.05, energy_joules=0.1), true_model()
+    error = model.expected_error[model.find(ended.decision)]
+    assert Comparison(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
+    assert Comparison(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
+
+
+def test_small_and_short_changes_are_no_drift() -> None:
+    _, world = supervised()
+    world.slowdowns = {"edge": 1.5, "uplink": 1.5}
+    ended = world.run(5)
+    world.slowdowns = {"uplink": 10}
+    ended += world.run(1)
+    world.slowdowns = {}
+    assert {each.decided_by for each in ended + world.run(5)} == {"controller"}
+
+
+def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pytest.LogCaptureFixture) -> None:
+    supervisor, world = supervised()
+    other = device_of(supervisor, b"second")
+    world.run(5)
+    world.slowdowns = {"uplink": 10}
+    world.run(3)
+    assert beyond(supervisor).keys() == {"uplink"}
+    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
+    assert {each.decided_by for each in world.run(1)} == {"fallback"}
+    assert {each.decided_by for each in other.run(3)} == {"controller"}
+    assert not beyond(supervisor, "device (2)")
+    world.slowdowns = {}
+    assert world.run(3)[-1].decided_by == "controller"
+    supervisor.tick(world.now_s + SILENT_S + 1)
+    assert not supervisor.drift
+
+
+def test_without_a_limit_drift_is_only_reported() -> None:
+    supervisor, world = supervised(math.inf)
+    world.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in world.run(5)} == {"controller"}
+    assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
+
+
+@pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 200)])
+def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery_s: float) -> None:
+    """At 1000 it never answers, so the device gets no times of it."""
+    supervisor, world = supervised()
+    assert share_on("edge", world.run(5)) == 1
+    world.slowdowns = {"edge": slowdown}
+    world.run(5)
+    later = world.run(10)
+    assert "edge" in beyond(supervisor)
+    assert share_on("edge", later) < 0.05
+    assert {each.status for each in later} == {"ok"}
+    world.slowdowns = {}
+    world.run(recovery_s)
+    assert not beyond(supervisor)
+    assert share_on("edge", world.run(1)) == 1
+
+
+def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
+    """A bundle of an emulated scenario meets real machines."""
+    supervisor, world = supervised()
+    world.slowdowns = {"device": 0.02, "edge": 0.3, "uplink": 0.01}
+    assert share_on("edge", world.run(1)) == 1
+    world.run(15)
+    assert beyond(supervisor)["device"] == pytest.approx(0.02)
+    assert share_on("device", world.run(5)) > 0.9
+
+
+def test_a_device_without_a_controller_corrects_its_fallback() -> None:
+    fallback, seen = DeviceFallback(true_model()), dict[int, Observation]()
+
+    def ask(observation: Observation, _: float) -> Decided:
+        seen[observation.request_id] = observation
+        return Decided(request_id=0, decision=fallback(observation))
+
+    world = World(ask, lambda report, at_s: fallback.read(report, seen, at_s), {"edge": 15})
+    assert share_on("edge", world.run(0.25)) == 1
+    assert share_on("edge", world.run(5)) < 0.05
+
+
+ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.0, 5e-324, 0.01, 1e6])
+
+
+@settings(max_examples=40)
+@given(ANY, ANY, AMOUNT, AMOUNT, st.sampled_from([0, 1, 2**64 - 1]), st.sampled_from(["ok", "deadline"]), st.booleans())
+def test_no_report_breaks_the_controller_or_its_page(
+    rate: float, delay_s: float, busy_s: float, deadline_s: float, count: int, status: str, is_known: bool
+) -> None:
+    supervisor, world = supervised()
+    usual = world.run(0.25)[0]
+    decision = usual.decision if is_known else replace(usual.decision, exit=count, cuts=(count, count))
+    ended = replace(usual, decision=decision, status=status, exit=count, latency_s=busy_s, deadline_s=deadline_s, busy_s=(busy_s,) * 3)
+    link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)
+    report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
+    for at_s in range(1, 25):
+        supervisor.answer(b"first", replace(make_observation(file_bytes=count), links=(link, link), deadline_s=delay_s), at_s)
+        supervisor.read(b"first", report, at_s)
+    json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
+    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests[-1], true_model())])
+    assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "controller"
