@@ -144,7 +144,7 @@ class DeviceMachine(NodeMachine):
         self._asked: list[tuple[float, int]] = []
         self._arrivals_per_s, self._last_arrival_s = 0.0, -math.inf
         self._ended = EndedRequests()
-        self._reader = fallback if isinstance(fallback, ReportReader) else None
+        self._reader: ReportReader | None = fallback if isinstance(fallback, ReportReader) else None
         self._feedback = Feedback() if controller or self._reader is not None else None
 
     # ------------------------------------------------------------ messages
