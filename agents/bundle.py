@@ -30,7 +30,7 @@ from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.files import replace_directory
+from drlctl.runtime.files import open_regular, replace_directory
 from drlctl.runtime.keys.identity import OwnKey
 
 MANIFEST_NAME = "manifest.json"
@@ -241,7 +241,7 @@ def _read(path: Path, limit: int) -> bytes:
             raise InvalidBundle(f"{path} is not a regular file")
         if status.st_size > limit:
             raise InvalidBundle(f"{path} has {status.st_size} bytes, at most {limit} are allowed")
-        with path.open("rb") as file:
+        with open_regular(path, "rb") as file:
             data = file.read(limit + 1)
     except OSError as exc:
         raise InvalidBundle(f"cannot read {path}: {exc.strerror}; a bundle is a folder with {MANIFEST_NAME} and {WEIGHTS_NAME}") from exc

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.files import open_regular
 from drlctl.runtime.keys.identity import OwnKey, is_signed
 
 SIGNATURE_NAME = "signature.json"
@@ -40,7 +41,7 @@ def check_signature(manifest: bytes, path: Path, signers: Collection[str]) -> No
     """Raise InvalidBundle unless the bundle in the folder `path` is signed with one of the public keys `signers`."""
     advice = f"sign it with `drlctl keys sign {path}`, or allow the signer's key with `drlctl keys allow NAME KEY --role trainer`"
     try:
-        with (path / SIGNATURE_NAME).open("rb") as file:
+        with open_regular(path / SIGNATURE_NAME, "rb") as file:
             found = msgspec.json.decode(file.read(MAX_SIGNATURE_BYTES), type=Signature)
     except OSError as exc:
         raise UntrustedSigner(f"{path} is not signed ({exc.strerror}): {advice}") from exc

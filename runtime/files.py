@@ -12,10 +12,11 @@ import errno
 import fcntl
 import os
 import shutil
+import stat
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePath
-from typing import TypeVar
+from typing import BinaryIO, Literal, TypeVar
 
 import msgspec
 
@@ -49,6 +50,16 @@ def write_atomically(path: Path, data: bytes) -> None:
         Path(temporary).unlink(missing_ok=True)
         raise
     _sync(path.parent)
+
+
+def open_regular(path: Path, mode: Literal["rb", "ab"]) -> BinaryIO:
+    """Open a file in a folder that others can write to. Raises OSError for a pipe or a device, and for a link that would be written."""
+    more = os.O_NONBLOCK | (os.O_NOFOLLOW if mode == "ab" else 0)
+    file = open(path, mode, opener=lambda name, flags: os.open(name, flags | more, 0o640))  # noqa: SIM115  # the caller closes it
+    if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        file.close()
+        raise OSError(errno.EINVAL, "not a regular file", str(path))
+    return file
 
 
 def below(folder: Path, name: str) -> Path | None:

@@ -73,8 +73,7 @@ class BundleSource:
             raise InvalidBundle(f"{path} is not signed by a learner of this scenario: allow the learner's key with `{fix}`") from exc
         if (made_at := bundle.manifest.provenance.created_at) > (datetime.now(UTC) + CLOCK_ERROR).isoformat(timespec="seconds"):
             raise InvalidBundle(f"{path} is from the future, {made_at[:40]}: set the clocks of learner and controller")
-        if not self.older:
-            check_newest(self.keys, bundle, of_learner=True)
+        check_newest(self.keys, bundle, of_learner=True)
         return prepare(bundle, self.max_age_s)
 
     def remember(self, loaded: LoadedPolicy, *, of_learner: bool = False) -> None:

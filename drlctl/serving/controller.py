@@ -23,11 +23,14 @@ from drlctl.agents.bundle import Bundle
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned import BundlePolicy
 from drlctl.agents.policy import NoDecision, Policy
+from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decided, Observation, Refused
 
 Reason = Literal["policy", "unknown_model", "other_difficulty", "drift", "stale_telemetry", "non_finite", "no_decision"]
+REFITTED = ("device_s", "edge_s", "cloud_s", "files", "overheads", "link_ranges", "queue_factors")
+"""The fields of a cost model that a learner may change."""
 
 
 class Answer(NamedTuple):
@@ -77,9 +80,18 @@ class LoadedPolicy(NamedTuple):
         assert other.bundle is not None
         if differences := other.bundle.other_origin(self.bundle.manifest.provenance.scenario, self.cost_model):
             raise InvalidBundle(f"{differences[0]}; a learner may change neither scenario nor objective")
-        kept = ("model", "deadline_s", "peer_timeout_s", "expected_error", "similarity")
-        if changed := [name for name in kept if getattr(self.cost_model, name) != getattr(other.cost_model, name)]:
-            raise InvalidBundle(f"the bundle has another {changed[0]}; give the learner the scenario and profile of the bundle in use")
+        check_refitted(self.cost_model, other.cost_model)
+
+
+def check_refitted(before: CostModel, after: CostModel) -> None:
+    """Raise InvalidBundle unless two cost models differ only in what a learner measures."""
+    if before.job is not None:
+        raise InvalidBundle("a learner cannot adapt a policy that decides a training job, because devices do not report the job's progress")
+    if changed := [name for name in CostModel.__struct_fields__ if name not in REFITTED and getattr(before, name) != getattr(after, name)]:
+        raise InvalidBundle(f"{changed[0]} differs from that of the bundle in use; give the learner that bundle's scenario and profile")
+    per_byte_s = after.files.decode_s_per_byte if after.files is not None else ()
+    if len(after.link_ranges) != 2 or max(*after.device_s, *after.edge_s, *after.cloud_s, *per_byte_s) > MAX_SECONDS:
+        raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
 
 
 class Question(NamedTuple):
@@ -137,7 +149,7 @@ class Controller:
         if expected not in (0, got):  # a bundle without difficulty ignores it
             text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
             return Answer(Refused(request_id=observation.request_id, message=text), "other_difficulty")
-        if corrected is not None:
+        if corrected is not None and not (observation.job is not None and observation.job.tau_due):  # the rule decides no tau
             return _fall_back(corrected, observation, "drift")
         if _is_stale(observation, loaded.max_age_s):
             return _fall_back(loaded.rule, observation, "stale_telemetry")

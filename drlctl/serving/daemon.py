@@ -56,6 +56,9 @@ QUIET_S = 0.5
 DRAIN_POLL_S = 0.02
 CHECK_S = 1.0
 """Time between two looks for silent devices and for a learner's bundle."""
+LOG_EVERY_S = 60.0
+MAX_KEPT_BYTES = 4096
+"""Larger observations are answered but not kept, so that they cannot fill the memory.  Usual ones have less than 1,000 bytes."""
 REPORTED_DEVICES = 8
 """Most drifting devices that `drlctl status` is told about.  /status has all."""
 
@@ -121,7 +124,7 @@ class Daemon:
         self._catalogue = decisions_digest(loaded.cost_model.decisions)
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
-        self._reload_wanted = False
+        self._reload_wanted, self._logged_at_s = False, -LOG_EVERY_S
         self._last_reload: dict[str, str] | None = None
         self._stop_at_s: float | None = None
         self._ticked_at_s = self._heard_at_s = self._checked_at_s = time.monotonic()
@@ -233,17 +236,26 @@ class Daemon:
         elif isinstance(message, Observation) and not payload.specs:
             started_s = time.perf_counter()
             self._heard_at_s = self._ticked_at_s
-            answer = self._supervisor.answer(peer, message, self._ticked_at_s)
+            answer = self._supervisor.answer(peer, message, self._ticked_at_s, keep=len(frames[0]) <= MAX_KEPT_BYTES)
             decided_s = time.perf_counter() - started_s
             self._send(router, peer, answer.message)
             self.metrics.decided(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
         elif isinstance(message, DeviceReport) and not payload.specs:
-            self._supervisor.read(peer, message, self._ticked_at_s)
+            self._read(peer, message)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
             text = f"a controller answers an Observation without tensors, got {type(message).__name__} with {len(payload.specs)}"
             self._refuse(router, peer, message, text)
+
+    def _read(self, peer: bytes, report: DeviceReport) -> None:
+        try:
+            self._supervisor.read(peer, report, self._ticked_at_s)
+        except Exception:  # whatever a report causes, decisions go on
+            self.metrics.malformed.inc()
+            if self._ticked_at_s - self._logged_at_s > LOG_EVERY_S:
+                self._logged_at_s = self._ticked_at_s
+                log.exception("a report of %r caused an error in the controller; please report it", report.name)
 
     def _report(self, request_id: int) -> ControllerReport:
         beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}

@@ -34,8 +34,12 @@ RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median is of the samples of this time, but of at least and at most so many."""
-PROBE_S, RISK_S = 2.0, 60.0
-"""During drift, an unused tier that has drifted, or was never measured, gets a request this often; the second if that may be late."""
+PROBE_S = 2.0
+"""During drift, an unused tier that has drifted, or was never measured, gets a request this often."""
+FIRST_RISK_S, LAST_RISK_S = 5.0, 60.0
+"""The same if that request may be late.  The pause doubles from the first value to the last."""
+FORGET_S = 150.0
+"""A part without a sample for this long counts as not measured."""
 PROBE_EVERY = 10
 """At most one of so many requests is used for that."""
 LINK_AGE_S = 30.0
@@ -57,6 +61,14 @@ class _Samples:
         while len(self._samples) > MIN_SAMPLES and self._samples[0][1] < at_s - WINDOW_S:
             self._samples.popleft()
 
+    def forget_unless_since(self, at_s: float) -> None:
+        if self._samples and self._samples[-1][1] < at_s:
+            self._samples.clear()
+
+    @property
+    def last_ratio(self) -> float:
+        return self._samples[-1][0]
+
     def median(self) -> Times | None:
         return statistics.median_low(self._samples)[2] if len(self._samples) >= MIN_SAMPLES else None
 
@@ -74,6 +86,7 @@ class DriftWatch:
         self._factors = dict.fromkeys(TIERS, 1.0)
         self._now_s, self._num_since_probe = 0.0, 0
         self._used_at_s: dict[Part, float] = {}
+        self._began_at_s: dict[Part, float] = {}
         self.rule = QueuePrice(self._model)
         self.drift: tuple[Drift, ...] = ()
         """The parts with enough samples."""
@@ -94,8 +107,12 @@ class DriftWatch:
                 for part, times in self._comparison.times(observations[ended.request_id], ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
+        lost = PARTS[max(1, 2 * len(report.nodes) - 1) : -1]
+        for part, samples in self._samples.items():
+            samples.forget_unless_since(at_s - (WINDOW_S if part in lost else FORGET_S))
         self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
         self.beyond = frozenset(drift.part for drift in self.drift if drift.is_beyond_limit)
+        self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
         self._correct()
 
     def _judge(self, part: Part, times: Times) -> Drift:
@@ -121,19 +138,26 @@ class DriftWatch:
             fitting = {drift.part for drift in self.drift} - self.beyond
             for tier in sorted(TIERS, key=lambda tier: self._used_at_s.setdefault(tier, self._now_s)):
                 unused_s = self._now_s - self._used_at_s[tier]
-                if tier not in fitting and unused_s >= PROBE_S and (decision := self._using(tier, observation, unused_s >= RISK_S)):
+                if tier not in fitting and unused_s >= PROBE_S and (decision := self._using(tier, observation)):
                     self._used_at_s[tier], self._num_since_probe = self._now_s, 0
                     return decision
         return self.rule.decide(observation)
 
-    def _using(self, tier: Tier, observation: Observation, is_overdue: bool) -> Decision | None:
-        """The cheapest decision that uses the tier and leaves half of the deadline; if overdue, any that uses a drifted tier."""
+    def _using(self, tier: Tier, observation: Observation) -> Decision | None:
+        """The cheapest decision that uses the tier and leaves half of the deadline, unless a miss may be risked."""
         raw = plain_state(observation)
         predicted = self.rule.predictor.run(raw)
         fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
-        if not (is_overdue and tier in self.beyond):
+        if not self._may_risk(tier):
             fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
         return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())] if fits.any() else None
+
+    def _may_risk(self, tier: Tier) -> bool:
+        """Whether a drifted tier has had its pause, or was fast again at its last request."""
+        if tier not in self.beyond:
+            return False
+        pause_s = min(max(self._used_at_s[tier] - self._began_at_s[tier], FIRST_RISK_S), LAST_RISK_S)
+        return self._now_s - self._used_at_s[tier] >= pause_s or 1 / self._limit < self._samples[tier].last_ratio < self._limit
 
 
 def link_times(link: LinkView, trained: LinkRange, num_bytes: float) -> Times:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl.runtime.files import open_regular
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.messages import Ended, Observation
 
@@ -22,7 +23,7 @@ log = logging.getLogger(__name__)
 
 REQUESTS_NAME, OLD_NAME, CANDIDATE_NAME = "requests.jsonl", "requests.old.jsonl", "candidate"
 MAX_FILE_BYTES = 64 << 20
-LINE_BYTES = 4096
+LINE_BYTES = 8192
 """Assumed length of a line when the end of a file is read.  Lines have about 1,400 bytes."""
 MAX_WAITING = 1000
 """Reports that may wait for the disk."""
@@ -52,7 +53,7 @@ class Recorder:
         """Raises OSError if the folder cannot be written."""
         folder.mkdir(parents=True, exist_ok=True)
         self._path = folder / REQUESTS_NAME
-        self._path.touch()
+        open_regular(self._path, "ab").close()
         self._room = threading.Semaphore(MAX_WAITING)
         self._thread: JobThread[Sequence[Recorded], None] = JobThread("recorder", self._write, lambda: None)
         self._is_failing = False
@@ -69,7 +70,7 @@ class Recorder:
     def _write(self, requests: Sequence[Recorded]) -> None:
         self._room.release()
         try:
-            with self._path.open("ab") as file:
+            with open_regular(self._path, "ab") as file:
                 file.write(msgspec.json.Encoder().encode_lines(requests))
                 is_full = file.tell() > MAX_FILE_BYTES
             if is_full:
@@ -98,7 +99,7 @@ def read_recorded(folder: Path, number: int) -> list[Recorded]:
 
 def _end_of(path: Path, num_bytes: int) -> bytes:
     try:
-        with path.open("rb") as file:
+        with open_regular(path, "rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - num_bytes))
             return file.read(num_bytes)
     except FileNotFoundError:

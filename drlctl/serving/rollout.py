@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import Counter
 from typing import Literal, NamedTuple
 
 SHADOW_REQUESTS = 200
@@ -23,6 +24,10 @@ T_95 = 1.796
 """One-sided 95 % quantile of Student's t with NUM_PAIRS - 1 degrees of freedom."""
 EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
 """The trial ends early if the candidate costs this share more in so many pairs in a row."""
+MAX_REQUESTS = 6000
+"""A candidate fails if its tests have not ended after so many requests, five times as many as they need."""
+MAX_MISSES = 3
+"""A request counts at most as much as so many misses, so that one wrong report cannot outweigh all others."""
 
 Result = Literal["accepted", "rejected", "rolled_back"]
 
@@ -37,10 +42,13 @@ class Verdict(NamedTuple):
 class Rollout:
     """Counts the costs of both policies, and has a `verdict` when it has seen enough."""
 
-    def __init__(self) -> None:
+    def __init__(self, miss_cost: float) -> None:
+        """`miss_cost`: that of a request without an answer."""
+        self._highest_cost = MAX_MISSES * miss_cost or math.inf
         self.verdict: Verdict | None = None
         self._shadow: list[tuple[float, float, bool]] = []
-        self._num_asked = 0
+        self._num_seen = self._num_asked = 0
+        self._num_decided = Counter[int]()
         self._turns: dict[int, list[float]] = {}
         self._pairs: list[tuple[float, float]] = []
         """Mean costs of the present policy and of the candidate."""
@@ -63,25 +71,30 @@ class Rollout:
         self._shadow.append((present_cost, candidate_cost, is_drifting))
         if len(self._shadow) == SHADOW_REQUESTS:
             present, candidate, drifting = map(statistics.fmean, zip(*self._shadow, strict=True))
-            if drifting > 0.5:
+            if drifting > 0.75:
                 self.verdict = Verdict("rejected", "it was trained for other machines or links than these")
             elif not candidate <= present * (1 + SHADOW_TOLERANCE):
                 self.verdict = Verdict("rejected", f"its predicted cost is {candidate:.3f} against {present:.3f}")
 
-    def next_turn(self) -> int | None:
-        """The number of the turn to which the next request belongs; None in the shadow."""
-        if self.phase == "shadow":
+    def next_turn(self, is_drifting: bool) -> int | None:
+        """The turn to which the next request belongs; None in the shadow, and for a device that drifts from the candidate."""
+        self._num_seen += 1
+        if self._num_seen > MAX_REQUESTS:
+            self.verdict = Verdict("rejected" if self.phase == "shadow" else "rolled_back", "it could decide too few of the requests")
+        if self.phase == "shadow" or is_drifting:
             return None
         self._num_asked += 1
         return (self._num_asked - 1) // TURN_REQUESTS
 
-    def ended(self, turn: int, cost: float) -> None:
+    def ended(self, turn: int, cost: float, is_of_policy: bool) -> None:
         """Add the measured cost of a request.  A pair of turns counts when a request ends that is a whole turn younger."""
-        self._turns.setdefault(turn, []).append(cost)
+        self._turns.setdefault(turn, []).append(min(cost, self._highest_cost))
+        self._num_decided[turn] += is_of_policy
         for first in sorted({known - known % 2 for known in self._turns}):
             if turn >= first + 3 and self.verdict is None:
-                present, candidate = (self._turns.pop(each, []) for each in sorted((first, first + 1), key=is_candidates))
-                if min(len(present), len(candidate)) >= TURN_REQUESTS / 2:  # else reports were lost
+                old, new = sorted((first, first + 1), key=is_candidates)
+                present, candidate = self._turns.pop(old, []), self._turns.pop(new, [])
+                if min(len(present), self._num_decided.pop(new, 0)) >= TURN_REQUESTS / 2:  # else reports were lost, or a fallback decided
                     self._pairs.append((statistics.fmean(present), statistics.fmean(candidate)))
                     self.verdict = trial_verdict(self._pairs)
 

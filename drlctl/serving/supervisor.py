@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from drlctl.envs import objective
 from drlctl.envs.cost.comparison import Comparison, plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import Decided, DeviceReport, Drift, Observation
+from drlctl.runtime.messages import Decided, DeviceReport, Drift, Observation, Outcome
 from drlctl.serving.controller import Answer, Controller, LoadedPolicy, Question
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
 from drlctl.serving.history import History
@@ -119,17 +120,17 @@ class Supervisor:
 
     # ------------------------------------------------------------ questions and reports
 
-    def answer(self, peer: bytes, observation: Observation, at_s: float) -> Answer:
-        """Decide one request of a device, and keep the question until its outcome arrives."""
+    def answer(self, peer: bytes, observation: Observation, at_s: float, *, keep: bool = True) -> Answer:
+        """Decide one request of a device, and `keep` the question until its outcome arrives."""
         deployed, candidate, turn = self._present, self._candidate, None
-        if candidate is not None and peer in self.devices and observation.model == deployed.controller.model:
-            turn = candidate.rollout.next_turn()
+        if candidate is not None and peer in candidate.deployed.watches and observation.model == deployed.controller.model:
+            turn = candidate.rollout.next_turn(bool(candidate.deployed.watches[peer].beyond))
             if turn is not None and is_candidates(turn):
                 deployed = candidate.deployed
         watch = deployed.watches.get(peer)
-        if watch is None:  # no outcome will come
-            return deployed.controller.answer(observation)
-        answer = deployed.controller.answer(observation, watch if watch.beyond else None)
+        answer = deployed.controller.answer(observation, watch if watch is not None and watch.beyond else None)
+        if watch is None or not keep:  # without a watch, the peer sends no reports
+            return answer
         question = Question(observation, answer, deployed.controller.loaded, watch.rule.cost_model)
         self._open[peer, observation.request_id] = _Open(question, at_s, candidate, turn)
         if len(self._open) > MAX_OPEN:
@@ -185,7 +186,7 @@ class Supervisor:
             question, candidate = found.question, found.candidate
             if candidate is not None and candidate is self._candidate:
                 if found.turn is not None:
-                    candidate.rollout.ended(found.turn, cost)
+                    candidate.rollout.ended(found.turn, cost, ended.decided_by == "controller")
                 elif candidate.rollout.phase == "shadow":
                     self._shadow(candidate, peer, question)
             recorded.append(
@@ -215,7 +216,8 @@ class Supervisor:
     def offer(self, loaded: LoadedPolicy) -> None:
         """Begin to test a learner's policy.  Raises InvalidBundle as `check_candidate`."""
         self.loaded.check_candidate(loaded)
-        self._candidate = _Candidate(self._deploy(loaded), Rollout())
+        miss = Outcome(request_id=0, status="deadline", deadline_s=loaded.cost_model.deadline_s)
+        self._candidate = _Candidate(self._deploy(loaded), Rollout(objective.cost(loaded.cost_model.objective, miss)))
         self._tell("a candidate is in the shadow", "digest", loaded.digest[:12])
 
     def refuse(self, reason: str) -> None:

@@ -14,10 +14,12 @@ from pathlib import Path
 from drlctl.agents.bundle import Bundle, save_bundle
 from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.training import train
+from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
+from drlctl.serving.controller import check_refitted
 from drlctl.serving.recorder import CANDIDATE_NAME, Recorded
 from drlctl.workflows.refit import refit
 from drlctl.workflows.training_progress import training_progress
@@ -45,7 +47,7 @@ class Schedule:
             self._updated_at_s = requests[0].at_s
         if requests[0].at_s < self._updated_at_s:
             return False
-        is_drifting = statistics.fmean(request.reason == "drift" for request in requests) >= DRIFT_SHARE
+        is_drifting = statistics.fmean(request.reason == "drift" for request in _of_busiest(requests)) >= DRIFT_SHARE
         if not is_drifting:
             self._pause_s = 0.0
         if requests[-1].at_s - self._updated_at_s < (self._pause_s if is_drifting else self.every_s):
@@ -71,6 +73,7 @@ class Learner:
                 f"the bundle was trained for scenario {trained.provenance.scenario!r}, and {scenario.name!r} has another name or"
                 " objective; give the scenario of its training"
             )
+        check_refitted(trained.cost_model, build_cost_model(pair.profile, scenario, trained.cost_model.decisions))
         self._folder, self._key, self._timesteps = folder, key, timesteps
         self._known = {bundle.manifest.digest: (pair, bundle)}
         """The operator's policy first, then the one in use and the last candidate."""
@@ -81,9 +84,9 @@ class Learner:
         first = next(iter(self._known))
         in_use = requests[-1].digest if requests[-1].digest in self._known else first
         before, bundle = self._known[in_use]
-        device, decisions = statistics.mode(request.device for request in requests), bundle.manifest.cost_model.decisions
+        decisions = bundle.manifest.cost_model.decisions
         progress("fitting the simulator", 0.0)
-        scenario, profile = fitted = refit(before, [request for request in requests if request.device == device])
+        scenario, profile = fitted = refit(before, _of_busiest(requests))
         timesteps, self._seed = self._timesteps or scenario.training.timesteps, self._seed + 1
         with tempfile.TemporaryDirectory(prefix="drlctl-") as scratch:
             result = train(
@@ -99,5 +102,13 @@ class Learner:
                 progress=training_progress(progress, timesteps),
             )
         candidate = save_bundle(result.bundle, self._folder / CANDIDATE_NAME, self._key)
+        for path in (*(self._folder / CANDIDATE_NAME).iterdir(), self._folder / CANDIDATE_NAME):
+            path.chmod(0o750 if path.is_dir() else 0o640)  # the controller may be another user of the same group
         self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
         return fitted, candidate
+
+
+def _of_busiest(requests: Sequence[Recorded]) -> list[Recorded]:
+    """The requests of the device that has most of them."""
+    device = statistics.mode(request.device for request in requests)
+    return [request for request in requests if request.device == device]

@@ -67,6 +67,16 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
     assert not supervisor.drift
 
 
+def test_the_drift_of_a_lost_link_is_forgotten() -> None:
+    supervisor, world = supervised()
+    world.slowdowns = {"uplink": 10}
+    world.run(3)
+    assert beyond(supervisor)
+    world.tiers = ("device",)
+    world.run(5)
+    assert not beyond(supervisor)
+
+
 def test_without_a_limit_drift_is_only_reported() -> None:
     supervisor, world = supervised(math.inf)
     world.slowdowns = {"edge": 8}
@@ -74,7 +84,7 @@ def test_without_a_limit_drift_is_only_reported() -> None:
     assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
 
 
-@pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 200)])
+@pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 20)])
 def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery_s: float) -> None:
     """At 1000 it never answers, so the device gets no times of it."""
     supervisor, world = supervised()
@@ -84,7 +94,7 @@ def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery
     later = world.run(10)
     assert "edge" in beyond(supervisor)
     assert share_on("edge", later) < 0.05
-    assert {each.status for each in later} == {"ok"}
+    assert sum(each.status != "ok" for each in later) <= (2 if slowdown == 1000 else 0)
     world.slowdowns = {}
     world.run(recovery_s)
     assert not beyond(supervisor)

@@ -16,7 +16,7 @@ from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
 from drlctl.serving.bundle_source import BundleSource
 from drlctl.serving.controller import LoadedPolicy, prepare
 from drlctl.serving.drift import slowed
-from drlctl.serving.rollout import NUM_PAIRS, T_95, trial_verdict
+from drlctl.serving.rollout import NUM_PAIRS, SHADOW_REQUESTS, T_95, Rollout, is_candidates, trial_verdict
 from tests.drlctl.serving.world import rule_bundle, share_on, supervised, true_model
 
 
@@ -40,6 +40,19 @@ def test_the_verdict_of_a_trial(costs: list[float], result: str | None) -> None:
     verdict = trial_verdict([(1.0, cost) for cost in costs])
     assert (verdict and verdict.result) == result
     assert stats.t.ppf(0.95, NUM_PAIRS - 1) == pytest.approx(T_95, abs=1e-3)
+
+
+@pytest.mark.parametrize(("cost", "is_of_policy", "reason"), [(1.2, True, "measured cost"), (1.0, False, "too few")])
+def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_of_policy: bool, reason: str) -> None:
+    rollout = Rollout(miss_cost=4.0)
+    for _ in range(SHADOW_REQUESTS):
+        rollout.shadowed(1.0, 1.0, is_drifting=False)
+    rollout.ended(0, 1e6, is_of_policy=True)
+    while rollout.verdict is None:
+        turn = rollout.next_turn(is_drifting=False)
+        rollout.ended(turn, cost if is_candidates(turn) else 1.0, is_of_policy)
+    assert rollout.verdict.result == "rolled_back"
+    assert reason in rollout.verdict.reason
 
 
 def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:
@@ -81,6 +94,8 @@ def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
 def test_a_candidate_may_not_change_scenario_objective_or_accuracies() -> None:
     supervisor, model = supervised()[0], true_model()
     for bundle in (
+        rule_bundle(replace(model, link_ranges=())),
+        rule_bundle(replace(model, edge_s=(1e9,) * model.num_exit_paths)),
         rule_bundle(scenario="other"),
         rule_bundle(replace(model, objective=Objective(miss=0.0))),
         rule_bundle(replace(model, expected_error=(0.0,) * model.num_exit_paths)),

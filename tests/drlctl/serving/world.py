@@ -59,6 +59,8 @@ class World:
     hidden_joules: Callable[[Decided], float] = lambda _: 0.0
     """Energy that no prediction knows of."""
     name: str = "device"
+    tiers: tuple[str, ...] = TIERS
+    """Those that its reports call reachable."""
     number: int = 0
 
     @property
@@ -69,7 +71,7 @@ class World:
         every: list[Ended] = []
         rate = RATE_BYTES_PER_S / self.slowdowns.get("uplink", 1.0)
         seen = make_observation(uplink__rate_bytes_per_s=rate, uplink__delay_s=DELAY_S)
-        nodes = tuple(NodeTelemetry(tier=tier) for tier in TIERS)
+        nodes = tuple(NodeTelemetry(tier=tier) for tier in self.tiers)
         for _ in range(round(seconds * 4)):
             ended = tuple(self._request(seen) for _ in range(5))
             self.tell(DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links, ended=ended), self.now_s)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,15 @@ def test_the_recorder_joins_by_id_limits_its_files_and_survives_damage(tmp_path:
         (number, number) for number in range(331, 401)
     ]
     assert (tmp_path / OLD_NAME).stat().st_size < 110_000
+
+
+def test_links_and_pipes_in_the_shared_folder_are_refused(tmp_path: Path) -> None:
+    (tmp_path / REQUESTS_NAME).symlink_to(tmp_path / "own.key")
+    with pytest.raises(OSError, match="symbolic links"):
+        Recorder(tmp_path)
+    os.mkfifo(tmp_path / OLD_NAME)
+    with pytest.raises(OSError, match="not a regular file"):
+        read_recorded(tmp_path, 1)
 
 
 def test_the_simulator_gets_the_measured_speeds_links_and_load(tmp_path: Path) -> None:
