@@ -40,7 +40,7 @@ def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -
     replace, model_dir = msgspec.structs.replace, ensure_model(scenario.model)
     loaded = variant_memory(model_dir, progress)
     with kept_awake(scenario.evaluation.keep_awake) as awake:
-        profile = measure_stages(scenario, nodes.addresses, progress, insecure=nodes.insecure)
+        profile = measure_stages(scenario, nodes.addresses, lambda text, share: progress(text, 0.8 * share), insecure=nodes.insecure)
         with Context(insecure=nodes.insecure) as context, Session(context, nodes.addresses["device"]) as device:
             profile = with_real_times(profile, Requests(device, load_sample(model_dir, "test")), progress)
         full = profile.variants[profile.full_variant]

@@ -81,9 +81,9 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
 def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """The scenario with a light load, and without caches, tenants, background load and training job.
 
-    If the profile's model takes longer than `USUAL_S` on the device, or an input on a real link, there are fewer requests, at a lower rate.
+    If the profile's model takes longer than `USUAL_S` on the device, or any step on running nodes, there are fewer requests, at a lower rate.
     """
-    pace = 1.0 if profile is None else max(USUAL_S, _device_only_s(profile), _sending_s(profile)) / USUAL_S
+    pace = 1.0 if profile is None else max(USUAL_S, _device_only_s(profile), _slowest_step_s(profile)) / USUAL_S
     workload = msgspec.structs.replace(
         scenario.workload,
         num_requests=max(MIN_REQUESTS, round(NUM_REQUESTS / pace)),
@@ -101,9 +101,12 @@ def calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
     return profile.on_each_tier(variant)
 
 
-def _sending_s(profile: Profile) -> float:
-    """Seconds of an input on the slower link of running nodes; 0 for other nodes."""
-    return profile.input_bytes / min(profile.uplink.rate_bytes_per_s, profile.wan.rate_bytes_per_s) if profile.of_running_nodes else 0.0
+def _slowest_step_s(profile: Profile) -> float:
+    """Most seconds that the full model takes on a running node, or its input on a link; 0 for other nodes."""
+    if not profile.of_running_nodes:
+        return 0.0
+    sending_s = profile.input_bytes / min(profile.uplink.rate_bytes_per_s, profile.wan.rate_bytes_per_s)
+    return max(sending_s, *(machine.full_model_s for machine in profile.machines.values()))
 
 
 def _device_only_s(profile: Profile) -> float:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.energy.model import RadioPower, RadioStates
-from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, Submit, Work
+from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
 from drlctl.runtime.node.device_machine import ARRIVAL_SMOOTHING_S, CONTROLLER_STRIKES, DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels
@@ -421,3 +421,17 @@ def test_what_was_not_measured_may_not_leave() -> None:
     device = make_device()
     assert outcome_of(device.handle(private(1, 1.0, decision((2, 3)), 0.99))).status == "bad_input"
     assert runs(device.handle(private(2, 1.0, decision((3, 3)), 0.0)))
+
+
+def test_a_client_decides_its_own_requests_and_no_others() -> None:
+    """It is asked on its own connection, within the budget. The requests of another client still go to the device's controller."""
+    device = make_device(controller=True, fallback=on_device)
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0, peer=b"guest"))
+    (others,) = sent(device.handle(submit(1, 1.0)), "controller")
+    (own,), (unanswered,) = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
+    assert isinstance(unanswered, Observation)
+    for observed, peer, num_sent in ((others, b"guest", 0), (own, b"client", 0), (own, b"guest", 1)):
+        answer = Decided(request_id=observed.request_id, decision=decision((0, 3)))
+        assert len(sent(device.handle(received(answer, at_s=1.001, peer=peer)), "up")) == num_sent
+    device.handle(tick(1.021))
+    assert device.counters["decision_timeouts"] == 2

@@ -122,4 +122,4 @@ def test_a_client_cannot_choose_any_controller(keyring: Keyring) -> None:
 def test_every_role_has_messages() -> None:
     """The table has no message that a node never receives from below."""
     assert set(ALLOWED) == set(get_args(Role))
-    assert not any(kind in kinds for kinds in ALLOWED.values() for kind in (Pong, Decided, Refused))
+    assert not any(kind in kinds for kinds in ALLOWED.values() for kind in (Pong, Refused))
