@@ -14,7 +14,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.messages import TIERS, Decision, Outcome
+from drlctl.runtime.messages import TIERS, Decision, Outcome, StartEpisode
 from drlctl.runtime.profiling.profile import LinkProfile, Profile, VariantProfile, scaled_times
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -33,12 +33,13 @@ class Requests:
     """Sends examples to a device, one at a time, past its controller and all caches."""
 
     def __init__(self, device: Session, examples: Examples) -> None:
-        self.device, self._examples = device, examples
+        self._device, self._examples = device, examples
+        device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))  # or else its controller would learn from these requests
 
     def send(self, decision: Decision, index: int = 0) -> Outcome:
         """The outcome for one example. Raises SystemFailure if it fails, and what `Session.infer` raises."""
         inputs = self._examples.sent(index % len(self._examples.labels))
-        outcome, _ = self.device.infer_tensors(decision.model, inputs, DEADLINE_S, decision, fresh=True)
+        outcome, _ = self._device.infer_tensors(decision.model, inputs, DEADLINE_S, decision, fresh=True)
         if outcome.status != "ok":
             raise SystemFailure(
                 f"a request with the decision '{decision.label()}' failed ({outcome.status}): {outcome.message};"
