@@ -35,6 +35,7 @@ LIVE = (
     "drlctl/workflows/test_jobs_live",
     "drlctl/workflows/test_levels",
     "drlctl/workflows/test_pipeline",
+    "drlctl/workflows/test_remote",
     "envs/live/test_training_job",
     "runtime/training/test_live",
 )

@@ -84,6 +84,10 @@ def test_profile_train_evaluate(site: Site, digits_model: Path, run_here: RunHer
     """The three commands fit together, call nothing emulated, and leave the cached answer of a client that has been silent."""
     monkeypatch.setattr(calibration, "NUM_REQUESTS", 24)
     monkeypatch.setattr(calibration, "RATE_PER_S", 40.0)
+    monkeypatch.setattr("drlctl.runtime.profiling.profiler.REPEATS", 2)
+    monkeypatch.setattr("drlctl.runtime.profiling.profiler.LEAKAGE_EXAMPLES", 8)
+    monkeypatch.setattr("drlctl.workflows.profiling.loaded_bytes", lambda *_: 0)  # these two take seconds, and use no nodes
+    monkeypatch.setattr("drlctl.workflows.profiling.profile_difficulty", lambda *_: None)
     monkeypatch.setattr(clients, "PRESENT_S", 0.0)
     (tmp_path / "my.toml").write_text(SCENARIO)
 
@@ -106,7 +110,7 @@ def test_profile_train_evaluate(site: Site, digits_model: Path, run_here: RunHer
     assert hardware == hardware_of(*resolve(tmp_path / "my-real.toml", None))
     assert [(one.node, one.host) for one in hardware.machines.values()] == [(f"my-{tier}", platform.node()) for tier in TIERS]
     records = read_records(tmp_path / "runs/it/records.jsonl")
-    assert {(one.policy, one.outcome.status, one.outcome.decided_by) for one in records} == {
+    assert {(one.policy, one.status, one.decided_by) for one in records} == {
         (policy, "ok", "controller") for policy in ("learned", "cloud-only")
     }
     assert "my-device" in json.loads((tmp_path / "runs/it/summary.json").read_text())["nodes"][0]
