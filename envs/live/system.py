@@ -49,12 +49,15 @@ from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.frames import Frame, from_frames, to_frames
 from drlctl.runtime.transport.links import REQUEST_ID_BITS
+from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 
 PREPARE_S = 0.5
 """Time between the order to start an episode and its time zero.  It is longer than the probes of the links take."""
 ANSWER_S = 5.0
 """Time after a deadline within which an outcome must arrive, else the system has failed."""
+DRAIN_S = 60.0
+"""Longest wait for real links to carry the messages of the last episode."""
 MAX_STARTS = 3
 """Largest number of attempts to start an episode in which this process decides."""
 BACKGROUND_BUDGET_S = 10.0
@@ -196,6 +199,8 @@ class LiveSystem:
         return self._begin(seed, controller, tau)
 
     def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> Step:
+        if self._is_guest:
+            self._drain()
         self._number = (self._number + 1) % (1 << EPISODE_BITS)
         episode = Episode(self.scenario, seed, self._number, self._examples)
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
@@ -207,6 +212,13 @@ class LiveSystem:
         self._add_order(_EpisodeOrder(start=start, episode=episode))
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
         return self.wait() if controller is None else Step(observation=None, outcomes=())
+
+    def _drain(self) -> None:
+        """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""
+        with Session(self._context, self._device.address) as device:
+            device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
+            if device.receive(DRAIN_S) is None:
+                raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
 
     def execute(self, decision: Decision) -> Step:
         """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""

@@ -81,7 +81,7 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
 def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """The scenario with a light load, and without caches, tenants, background load and training job.
 
-    If the profile's model takes longer than `USUAL_S` on the device, or any step on running nodes, there are fewer requests, at a lower rate.
+    If the model takes longer than `USUAL_S` on the device, or any step on running nodes, there are fewer requests, at a lower rate.
     """
     pace = 1.0 if profile is None else max(USUAL_S, _device_only_s(profile), _slowest_step_s(profile)) / USUAL_S
     workload = msgspec.structs.replace(
