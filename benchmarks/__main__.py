@@ -14,6 +14,7 @@ from benchmarks import (
     convergence,
     daemon,
     difficulty,
+    edges,
     fit,
     fit_accuracy,
     fit_compression,
@@ -43,7 +44,7 @@ BENCHMARKS = by_name(
     batching, catalogue, codecs, convergence, daemon, difficulty, fit, handover, isolation, keys,
     loading, overhead, reuse, sim_speed, throughput, train_and_serve,
 )  # fmt: skip
-LONG_BENCHMARKS = by_name(baselines, compression, fit_accuracy, fit_compression, fit_kills, fit_tau, int8_accuracy, transfer)
+LONG_BENCHMARKS = by_name(baselines, compression, edges, fit_accuracy, fit_compression, fit_kills, fit_tau, int8_accuracy, transfer)
 
 
 def first_lines(benchmarks: dict[str, ModuleType]) -> str:

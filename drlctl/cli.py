@@ -21,6 +21,7 @@ from drlctl.commands import (
     learn,
     levels,
     models,
+    move,
     node,
     profile,
     replay,
@@ -41,7 +42,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, tune, learn, fit),
-    "Deploy": (up, node, serve, infer, status, keys),
+    "Deploy": (up, node, serve, infer, status, move, keys),
     "Evaluate": (evaluate, report, replay, techniques, levels, video),
     "Models": (models,),
 }

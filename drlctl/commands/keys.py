@@ -14,6 +14,7 @@ from drlctl.console.completion import complete_bundle
 ROLES = (
     "client: send requests. peer: a node, which passes requests on. controller: decide requests. trainer: start jobs, sign bundles."
     " learner: offer policies for one scenario."
+    " edge: get the requests of this device, or the service of this edge. operator: run `drlctl move`."
 )
 FolderOption = Annotated[Path | None, typer.Option("--keys", help="Folder of the keys [default: $DRLCTL_KEYS or ~/.config/drlctl/keys].")]
 
@@ -26,6 +27,8 @@ class RoleName(StrEnum):
     CONTROLLER = "controller"
     TRAINER = "trainer"
     LEARNER = "learner"
+    EDGE = "edge"
+    OPERATOR = "operator"
 
 
 app = typer.Typer(

@@ -42,8 +42,16 @@ def command(
     ] = "",
     certificate: CertificateOption = None,
     upstream: Annotated[
-        str, typer.Option(help="Address of the tier above: the edge for a device, the cloud for an edge [default: none].")
-    ] = "",
+        list[str] | None,
+        typer.Option(
+            help="Address of the tier above: the edge for a device, the cloud for an edge. A device may have several, and uses the next"
+            " when one goes [default: none]."
+        ),
+    ] = None,
+    discover: Annotated[
+        bool, typer.Option("--discover", help="Device only: find edges on the local network, and use those whose keys have the role edge.")
+    ] = False,
+    announce: Annotated[bool, typer.Option("--announce", help="Edge only: let devices on the local network find it (mDNS).")] = False,
     neighbour: Annotated[
         list[str] | None,
         typer.Option(help="Edge only: address of another edge for hand-over, if the scenario allows it; may be repeated [default: none]."),
@@ -119,7 +127,10 @@ def command(
         load_scenario(scenario, allow_network or ()),
         tier.value,
         listen=listen,
-        upstream=upstream,
+        upstream=upstream[0] if upstream else "",
+        other_edges=tuple(upstream or ())[1:],
+        discover=discover,
+        announce=announce,
         neighbours=tuple(neighbour or ()),
         controller=controller,
         cost_model=cost_model,

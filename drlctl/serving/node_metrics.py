@@ -20,6 +20,7 @@ EVENTS: dict[str, str] = {
     "refused_decisions": "The fallback decided, because the controller refused to.",
     "bad_decisions": "A decision could not be carried out, and was replaced.",
     "decided_again": "A request was lost with a node above, and decided again.",
+    "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",
     "refused_deadline": "A request was refused, because its deadline was too short even without waiting.",
     "refused_queue_full": "A request was refused, because the queue was full.",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import TextIO
 
 from drlctl.experiments.terminal import Grid, print_grid, print_lines, wrapped
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, StatusReport
 from drlctl.system.status import Silent, SystemStatus
 
@@ -25,6 +26,8 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
         if grid.rows:
             _print_text([""], file)
             print_grid(grid, file)
+    if edges := [line for node in nodes for line in _edges(node)]:
+        _print_text(["", *edges], file)
     if loaded := _loaded(status):
         _print_text(["", *loaded], file)
     if devices:
@@ -44,6 +47,15 @@ def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:
     nodes = status.nodes.values()
     asked = {node.tier for node in nodes}
     return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
+
+
+def _edges(node: StatusReport) -> list[str]:
+    """The edge that a device uses, then the others that it knows; or where the service of an edge is."""
+    lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"] if node.moved_to else []
+    for edge in sorted(node.edges, key=lambda edge: edge.state != "in use"):
+        which = f"{edge.name or 'an edge'} at {split_address(edge.address)[0]}"
+        lines.append(f"{node.name} uses {which}" if edge.state == "in use" else f"{node.name} knows {which}: {edge.state}")
+    return lines
 
 
 def _loaded(status: SystemStatus) -> list[str]:

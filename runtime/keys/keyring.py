@@ -26,10 +26,12 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
 
-Role = Literal["client", "controller", "trainer", "peer", "learner"]
+Role = Literal["client", "controller", "trainer", "peer", "learner", "edge", "operator"]
 """`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs and measurements, and signs bundles.
 `peer`: a node, which passes requests and training messages on, and fetches models.
-`learner`: signs bundles for one scenario, which a controller tests before it uses them."""
+`learner`: signs bundles for one scenario, which a controller tests before it uses them.
+`edge`: a node to which a device may send its requests, and with which an edge may exchange models and cached answers.
+`operator`: moves services between edges."""
 ROLES: tuple[Role, ...] = get_args(Role)
 
 

@@ -13,6 +13,7 @@ Only durations are compared across hosts.
     feedback.py             ended requests for the controller, and drift
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files
+    edges.py                a device's choice of its edge; the move of a service
     training_job.py, learning_task.py, computation_aware.py    configuration of a training job
     training.py             start, rounds and end of a training job
     raw_training_data.py    split and centralised training
@@ -54,6 +55,7 @@ from drlctl.runtime.messages.control import (
     LATENCY_BOUNDS_S,
     ControllerReport,
     DecisionCount,
+    EdgeView,
     EpisodeStarted,
     LatencyCounts,
     Leaving,
@@ -64,6 +66,18 @@ from drlctl.runtime.messages.control import (
     StartEpisode,
     StatusQuery,
     StatusReport,
+)
+from drlctl.runtime.messages.edges import (
+    CachePage,
+    CacheQuery,
+    EdgeMessage,
+    Offer,
+    OfferQuery,
+    Redirect,
+    Redirected,
+    ServiceQuery,
+    TakenOver,
+    TakeOver,
 )
 from drlctl.runtime.messages.feedback import PARTS, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import MAX_DIGEST_CHARS, DataSpec, DistilSpec, NetworkSpec, TransferSpec
@@ -125,6 +139,7 @@ Message = (
     | StatusReport
     | ControllerReport
     | DistributionMessage
+    | EdgeMessage
     | TrainingMessage
 )
 
@@ -191,6 +206,16 @@ __all__ = [
     "Chunk",
     "NotHere",
     "DistributionMessage",
+    "EdgeView",
+    "Offer",
+    "OfferQuery",
+    "TakeOver",
+    "TakenOver",
+    "CacheQuery",
+    "CachePage",
+    "Redirect",
+    "Redirected",
+    "ServiceQuery",
     "AirCost",
     "AirSpec",
     "Architecture",

@@ -29,7 +29,10 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A node that will stop, to the nodes below and its neighbours: give it no further work. They repeat it when it has none of theirs."""
+    """A node that will stop, to the nodes below and its neighbours: give it no further work. They repeat it when it has none of theirs.
+
+    A device also sends it to an edge that it has left for another one.
+    """
 
 
 class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -125,6 +128,16 @@ LATENCY_BOUNDS_S = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2
 """Largest latency of each bucket."""
 
 
+class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
+    """An edge that a device knows."""
+
+    address: str
+    name: str
+    """Empty until the edge has answered."""
+    state: str
+    """`in use`, `ready`, or why the device does not use it."""
+
+
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Answer to StatusQuery. `counters` are totals since the node started."""
 
@@ -153,6 +166,10 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Device only."""
     drift: tuple[Drift, ...] = ()
     """Device only: measured times against those of its fallback's cost model."""
+    edges: tuple[EdgeView, ...] = ()
+    """Device only: the edges that it knows."""
+    moved_to: str | None = None
+    """Edge only: address of the edge to which its service has moved."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -9,7 +9,7 @@ that are counted (`late_handovers`) and ignored. Work from a neighbour is not of
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -23,6 +23,7 @@ from drlctl.runtime.messages import (
     Leaving,
     Pong,
     Result,
+    ServiceQuery,
     Span,
     Status,
     StatusReport,
@@ -34,11 +35,12 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.node_machine import NodeMachine
 from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.connection import Connection, Downstream
-from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Received, Undelivered
+from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Instruction, Received, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.model_memory import ModelMemory
 from drlctl.runtime.protocol.peer_edge import Neighbour
 from drlctl.runtime.protocol.peer_offload import HandoverConfig, choose
+from drlctl.runtime.protocol.service import Service
 from drlctl.runtime.protocol.task import Handover, Task
 
 
@@ -57,11 +59,13 @@ class EdgeMachine(NodeMachine):
         model_memory: ModelMemory | None = None,
         neighbours: Mapping[bytes, Connection] | None = None,
         handover: HandoverConfig | None = None,
+        trusts: Callable[[str], bool] = lambda address: False,
     ) -> None:
-        """`neighbours`: connections by the names that Sends and events use."""
+        """`neighbours`: connections by the names that Sends and events use. `trusts` as in Service."""
         super().__init__(identity, models, upstream, downstream, cache=cache, manifests=manifests, model_memory=model_memory)
         self._neighbours = {name: Neighbour(connection) for name, connection in (neighbours or {}).items()}
         self._handover = handover
+        self._service = Service(identity, models, self._cache, self._distribution, self._self_report, trusts)
 
     # ------------------------------------------------------------ messages
 
@@ -89,6 +93,16 @@ class EdgeMachine(NodeMachine):
             case _:
                 self.counters["unexpected"] += 1
         return []
+
+    def _on_service_query(self, event: Received, query: ServiceQuery) -> list[Instruction]:
+        return self._service.on_query(event.peer, query, self._is_stopping, event.at_s)
+
+    def _on_copied(self, event: Copied) -> list[Instruction]:
+        return self._service.on_copied(event)
+
+    def _on_left(self, peer: bytes, at_s: float) -> None:
+        self._service.release(peer, at_s)
+        super()._on_left(peer, at_s)
 
     # ------------------------------------------------------------ offloading
 
@@ -211,6 +225,7 @@ class EdgeMachine(NodeMachine):
         report, known = super().status(request_id, at_s), self._neighbours.values()
         return msgspec.structs.replace(
             report,
+            moved_to=self._service.moved_to,
             emulated=report.emulated or any(neighbour.connection.emulated for neighbour in known),
             neighbours=tuple(telemetry for neighbour in known for telemetry in neighbour.connection.telemetry(at_s)[:1]),
         )

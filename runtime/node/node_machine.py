@@ -41,7 +41,9 @@ from drlctl.runtime.messages import (
     NodeTelemetry,
     Ping,
     Pong,
+    Refused,
     Result,
+    ServiceQuery,
     StartEpisode,
     Status,
     StatusQuery,
@@ -59,9 +61,13 @@ from drlctl.runtime.protocol.clients import Client, Clients
 from drlctl.runtime.protocol.connection import Connection, Downstream
 from drlctl.runtime.protocol.episode_start import ABOVE, EpisodeStarts
 from drlctl.runtime.protocol.events import (
+    Announced,
+    AnswersCopied,
     Computed,
     ComputedBatch,
     ConnectionChanged,
+    Copied,
+    CopyEnded,
     CutOff,
     Event,
     FileKept,
@@ -69,6 +75,7 @@ from drlctl.runtime.protocol.events import (
     Instruction,
     Loaded,
     MeasuredRun,
+    ModelCopied,
     PartRead,
     Received,
     Rejected,
@@ -179,6 +186,10 @@ class NodeMachine:
                 out += self._on_undelivered(event)
             case Rejected():
                 self.counters["malformed"] += 1
+            case Announced():
+                out += self._on_announced(event)
+            case ModelCopied() | AnswersCopied() | CopyEnded():
+                out += self._on_copied(event)
             case _:
                 assert_never(event)
         if self._load_queue.num_waiting:
@@ -240,7 +251,7 @@ class NodeMachine:
                 self._down.is_node(event.peer, event.at_s, beside)
                 return [self._down.control(event.peer, self._self_report.pong(sequence, event.at_s), event.at_s)]
             case "down", Leaving():
-                self._down.release(event.peer)
+                self._on_left(event.peer, event.at_s)
                 return []
             case "down", StartEpisode() as start:
                 return self._on_start_episode(event.peer, start, event.at_s)
@@ -248,6 +259,22 @@ class NodeMachine:
                 return self._measurements.ask(self._client(event), measure, event.at_s)
             case "down", StatusQuery(request_id=request_id):
                 return [Send(target="down", peer=event.peer, frames=to_frames(self.status(request_id, event.at_s)))]
+            case "down", query if isinstance(query, ServiceQuery):
+                return self._on_service_query(event, query)
+        return self._unexpected()
+
+    def _on_left(self, peer: bytes, at_s: float) -> None:
+        """The peer has no work here, and sends no more."""
+        (self._down.release if self._is_stopping else self._down.forget)(peer)
+
+    def _on_service_query(self, event: Received, query: ServiceQuery) -> list[Instruction]:
+        refusal = Refused(request_id=query.request_id, message=f"expected an edge, but this node is a {self.identity.tier}")
+        return [Send(target="down", peer=event.peer, frames=to_frames(refusal))]
+
+    def _on_announced(self, event: Announced) -> list[Instruction]:
+        return self._unexpected()
+
+    def _on_copied(self, event: Copied) -> list[Instruction]:
         return self._unexpected()
 
     def _on_answer(self, event: Received, message: Message) -> list[Instruction]:
@@ -349,6 +376,10 @@ class NodeMachine:
         task = self._tasks.get(request_id)
         return task if task is not None and task.handed_at_s else None
 
+    def _held_above(self, name: bytes) -> list[Task]:
+        """The requests that the node above with this name has."""
+        return [task for task in self._tasks.values() if task.handed_at_s and task.handed_to == name]
+
     # ------------------------------------------------------------ reusing answers
 
     def _on_inspected(self, event: Inspected) -> list[Instruction]:
@@ -449,7 +480,7 @@ class NodeMachine:
         )
         send, task.sent_bytes, sending_s = self._up.payload(task.request_id, work, payload, at_s)
         task.sending_s = sending_s if sending_s is not None else task.sent_bytes / self._up.estimator.rate_bytes_per_s
-        task.handed_at_s = at_s
+        task.handed_at_s, task.handed_to = at_s, self._up.name
         task.payload = NOTHING
         return [send]
 
@@ -539,7 +570,7 @@ class NodeMachine:
             out.extend(self._up.tick(at_s))
             if not self._up.reachable(at_s):
                 out.extend(self._upstream_lost(at_s))
-            elif not self._up.takes_work(at_s) and not any(task.handed_at_s for task in self._tasks.values()):
+            elif not self._up.takes_work(at_s) and not self._held_above(self._up.name):
                 out.extend(self._up.release(at_s))
             out.extend(self._up.take_notes())
         return out
@@ -555,7 +586,7 @@ class NodeMachine:
         assert self._up is not None
         self._up.forget_transfers()
         out: list[Instruction] = self._training.on_upstream_lost(at_s)
-        for task in [task for task in self._tasks.values() if task.handed_at_s]:
+        for task in self._held_above(self._up.name):
             out.extend(self._lose(task, f"the {self.identity.tier} lost the node above it", at_s))
         return out
 

@@ -13,12 +13,14 @@ import logging
 import math
 import os
 import platform
+import secrets
 import signal
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import cast
@@ -31,8 +33,11 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import TIERS, Refused, StatusReport, Tier
 from drlctl.runtime.messages.common import NotNegative
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
@@ -43,9 +48,14 @@ from drlctl.runtime.node.input_inspector import Inspector
 from drlctl.runtime.node.model_loader import ModelLoader
 from drlctl.runtime.node.node_machine import NodeMachine
 from drlctl.runtime.node.provision import ModelSources, Provision, provide
+from drlctl.runtime.node.roaming_machine import RoamingDevice
+from drlctl.runtime.node.service_copier import ServiceCopier
 from drlctl.runtime.protocol.connection import Connection, Downstream
+from drlctl.runtime.protocol.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.events import (
+    Announced,
     ConnectionChanged,
+    CopyService,
     CutOff,
     DropHeld,
     Event,
@@ -53,6 +63,7 @@ from drlctl.runtime.protocol.events import (
     Instruction,
     KeepFile,
     Load,
+    ModelCopied,
     Note,
     ReadPart,
     Received,
@@ -68,14 +79,16 @@ from drlctl.runtime.protocol.events import (
     Undelivered,
     Unload,
     UseControllers,
+    UseEdges,
 )
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.permissions import Permissions
+from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.streams import Streams
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.tasks.federated import TrainerTask
 from drlctl.runtime.training.worker import TrainingWorker
+from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from drlctl.runtime.transport.link_rates import check_rate
 from drlctl.runtime.transport.links import EmulatedLink
@@ -104,6 +117,12 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Folder of a keyring, as `drlctl keys new` makes it. The node then accepts only connections with keys that are allowed there."""
     upstream: str = ""
     """Address of the node above; empty for the topmost node."""
+    other_edges: tuple[str, ...] = ()
+    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone."""
+    discover: bool = False
+    """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
+    announce: bool = False
+    """Edge only: announce it on the local network."""
     neighbours: tuple[str, ...] = ()
     """Edge only: addresses of the edges to which it may offload work."""
     controller: str = ""
@@ -120,10 +139,25 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def __post_init__(self) -> None:
         check_listen(self.listen, self.insecure, self.keys)
+        if (self.other_edges or self.discover) and self.tier != "device":
+            raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
+        if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
+            raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.neighbours and self.tier != "edge":
             raise InvalidConfig(f"only edges have neighbours; got {', '.join(self.neighbours)} for a {self.tier}")
         if len(set(self.neighbours)) != len(self.neighbours):
             raise InvalidConfig(f"expected different addresses for the neighbours, got {', '.join(self.neighbours)}")
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """All addresses of nodes above, the preferred first."""
+        return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
+
+
+def _trust(config: NodeConfig) -> Callable[[str], bool]:
+    """Whether the node may use an edge that others name. A device has keys towards its edges even if it listens without them."""
+    has_keys = config.keys or (config.tier == "device" and (config.discover or any(split_address(one)[1] for one in config.above)))
+    return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
 
 
 def build_machine(
@@ -151,12 +185,13 @@ def build_machine(
         batching=tier.batching,
         fixed_fractions=fixed_fractions or {},
         slowdowns_above=tuple(above),
+        instance=secrets.token_hex(8),
     )
     own_trace = "" if config.name == config.tier else f":{config.name}"  # devices have different rate traces
     up_link = {"device": (f"uplink{own_trace}", topology.uplink), "edge": (f"wan{own_trace}", topology.wan), "cloud": None}[config.tier]
     down_link = ("uplink", topology.uplink) if config.tier == "edge" else ("wan", topology.wan)
     upstream = None
-    if config.upstream:
+    if config.above or config.discover:
         if up_link is None:
             raise InvalidConfig(f"a cloud node has no node above it, got upstream {config.upstream!r}")
         upstream = Connection(_emulated(*up_link), topology.telemetry_period_s, topology.silence_s)
@@ -181,8 +216,11 @@ def build_machine(
             model_memory=provision.model_memory,
             neighbours={address.encode(): _neighbour(address, f"neighbour{own_trace}", topology) for address in config.neighbours},
             handover=tier.handover,
+            trusts=_trust(config),
         )
-    return DeviceMachine(
+    versions = {manifest.model: content_version(manifest) for manifest in models}
+    edges = EdgeChoice(config.name, versions, config.above, _trust(config), discovers=config.discover)
+    return (DeviceMachine if upstream is None else partial(RoamingDevice, edges))(
         identity,
         models,
         upstream,
@@ -250,7 +288,11 @@ class Node:
         tier = config.topology.tier(config.tier)
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(config.keys, config.insecure))
-            provision = provide(config, config.tier, tier.model_memory_bytes, self._context, config.upstream, tier.provider_order)
+            self._waker = stack.enter_context(closing(Waker()))
+            self._browser = stack.enter_context(closing(Browser(_trust(config), self._waker.wake))) if config.discover else None
+            self._announced: tuple[str, ...] = ()
+            above = partial(self._known_edges, config) if config.discover or config.other_edges else config.upstream
+            provision = provide(config, config.tier, tier.model_memory_bytes, self._context, above, tier.provider_order)
             engines = provision.engines
             if not provision.in_memory and tier.batching.max_batch > 1 and tier.batching.fixed_fraction is None:
                 raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
@@ -265,16 +307,11 @@ class Node:
             stack.callback(self._router.close)
             hashes = {file.sha256 for file in provision.manifests.values()}
             self._permissions = Permissions(config.tier, hashes, self._context.keyring)
-            self._up = self._context.dealer(config.upstream, is_watched=True) if config.upstream else None
-            if self._up is not None:
-                stack.callback(self._up.close)
             self._neighbours = {address.encode(): self._context.dealer(address, is_watched=True) for address in config.neighbours}
             for neighbour in self._neighbours.values():
                 stack.callback(neighbour.close)
             self._controllers: dict[bytes, Dealer] = {}
             stack.callback(self._keep_controllers, frozenset())
-            self._waker = Waker()
-            stack.callback(self._waker.close)
             self._engines = engines
             self._worker = ComputeWorker(engines, self._waker.wake)
             stack.callback(self._worker.close)
@@ -287,9 +324,11 @@ class Node:
             self._quick: deque[Run | RunBatch] = deque()
             self._delays = DelayLine(self._waker.wake)
             stack.callback(self._delays.close)
-            peers = [*([self._up] if self._up is not None else []), *self._neighbours.values()]
+            self._copier = stack.enter_context(closing(ServiceCopier(self._context, provision, tier, self._waker.wake)))
+            peers = self._neighbours.values()
             self._monitors = {peer.monitor: peer for peer in peers if peer.monitor is not None}
             self._poller = Poller([self._router, self._waker, *peers, *self._monitors])
+            self._join(config, stack)
             self._parent: Descriptor | None = None
             if config.exit_with_parent:
                 self._parent = Descriptor(sys.stdin.fileno())
@@ -299,6 +338,16 @@ class Node:
             if config.controller:
                 self._add_controller(config.controller.encode())
             self._stack = stack.pop_all()
+
+    def _join(self, config: NodeConfig, stack: ExitStack) -> None:
+        """Connect to the nodes above, and announce an edge."""
+        self._above: dict[bytes, Dealer] = {}
+        """A device's edges by address; an edge's cloud without a name."""
+        stack.callback(self._use_edges, frozenset())
+        for address in config.above:
+            self._add_above(address.encode() if config.tier == "device" else b"", address)
+        if config.announce and self._context.keyring is not None:
+            stack.callback(Announcer(self.address, self._context.keyring.own).close)
 
     @property
     def address(self) -> str:
@@ -313,7 +362,8 @@ class Node:
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
-        return {f"{name}/{variant}": used for name, engine in self._engines.items() for variant, used in engine.providers().items()}
+        engines = self._engines.copy()  # the copier's thread may add one
+        return {f"{name}/{variant}": used for name, engine in engines.items() for variant, used in engine.providers().items()}
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once. Signal handlers and threads may call it."""
@@ -335,6 +385,11 @@ class Node:
                 self._handle(msgspec.structs.replace(self._model_loader.done.popleft(), at_s=time.perf_counter()))
             while self._trainer.done:
                 self._handle(TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
+            if self._copier.done:
+                self._take_copied()
+            if self._browser is not None and self._browser.addresses is not self._announced:
+                self._announced = self._browser.addresses
+                self._handle(Announced(addresses=self._announced, at_s=time.perf_counter()))
             while self._delays.released:
                 self._send(self._delays.released.popleft())
             if self._quick:
@@ -384,9 +439,10 @@ class Node:
                 self._take(source, frames, name)
 
     def _whose(self, dealer: Dealer) -> tuple[Source, bytes]:
-        """Origin of this socket's messages, and the name of the neighbour or controller."""
-        if dealer is self._up:
-            return "up", b""
+        """Origin of this socket's messages, and the name of the edge, neighbour or controller."""
+        for name, above in self._above.items():
+            if above is dealer:
+                return "up", name
         for name, neighbour in self._neighbours.items():
             if neighbour is dealer:
                 return "neighbour", name
@@ -396,6 +452,12 @@ class Node:
         """Handle finished computations. Called between messages too, so that the worker does not idle."""
         while self._worker.done:
             self._handle(msgspec.structs.replace(self._worker.done.popleft(), at_s=time.perf_counter()))
+
+    def _take_copied(self) -> None:
+        copied = self._copier.done.popleft()
+        if isinstance(copied, ModelCopied):
+            self._permissions.add_manifest(copied.file.sha256)
+        self._handle(msgspec.structs.replace(copied, at_s=time.perf_counter()))
 
     def _take(self, source: Source, frames: list[bytes | memoryview], peer: bytes) -> None:
         at_s = time.perf_counter()
@@ -418,6 +480,8 @@ class Node:
         at_s = time.perf_counter()
         if at_s >= self._next_memory_s:
             self._next_memory_s = at_s + 1.0
+            if self._browser is not None:
+                self._browser.has_edge = len(self.machine.telemetry(at_s)) > 1
             self._handle(Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers()))
             self._publish(at_s)
         elif at_s >= self.machine.next_tick_at_s:
@@ -458,6 +522,10 @@ class Node:
                 self._model_loader.submit(instruction)
             case UseControllers(addresses=addresses):
                 self._use_controllers(addresses)
+            case UseEdges(addresses=addresses):
+                self._use_edges(addresses)
+            case CopyService():
+                self._copier.submit(instruction)
             case CutOff(peer=peer):
                 self._router.cut_off(peer)
             case Note(text=text, details=details, level=level):
@@ -469,14 +537,37 @@ class Node:
         sent = False
         if send.target == "down":
             sent = self._router.send(send.peer, send.frames)
-        elif send.target == "up" and self._up is not None:
-            sent = self._up.send(send.frames)
+        elif send.target == "up":
+            sent = send.peer in self._above and self._above[send.peer].send(send.frames)
         elif send.target == "neighbour":
             sent = self._neighbours[send.peer].send(send.frames)
         elif send.peer in self._controllers:
             sent = self._controllers[send.peer].send(send.frames)
         if not sent:
             self._handle(Undelivered(target=send.target, request_id=send.request_id, at_s=time.perf_counter()))
+
+    def _known_edges(self, config: NodeConfig) -> list[str]:
+        return [*config.above, *filter(_trust(config), self._browser.addresses if self._browser is not None else ())]
+
+    def _use_edges(self, addresses: frozenset[bytes]) -> None:
+        """Connect to new edges and disconnect from others. An edge without a valid address never answers."""
+        for address in self._above.keys() - addresses:
+            with closing(self._above.pop(address)) as edge:
+                assert edge.monitor is not None
+                self._poller.remove(self._monitors.pop(edge.monitor))
+                self._poller.remove(edge.monitor)
+        for address in addresses - self._above.keys():
+            try:
+                self._add_above(address, address.decode())
+            except InvalidConfig as exc:
+                log.warning("cannot connect to an edge: %s", exc)
+
+    def _add_above(self, name: bytes, address: str) -> None:
+        self._above[name] = dealer = self._context.dealer(address, is_watched=True)
+        assert dealer.monitor is not None
+        self._monitors[dealer.monitor] = dealer
+        self._poller.add(dealer)
+        self._poller.add(dealer.monitor)
 
     def _use_controllers(self, addresses: frozenset[bytes]) -> None:
         """Connect to new controllers and disconnect from others. Without a valid address, the fallback decides the client's requests."""

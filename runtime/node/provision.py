@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, load_manifes
 from drlctl.runtime.artifacts.segments import Segment, all_segments
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel, manifest_file
 from drlctl.runtime.config import FilePath
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.errors import InvalidConfig, NotAllowed, PeerError, PeerLost
 from drlctl.runtime.files import cache_dir
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU
@@ -21,6 +22,10 @@ from drlctl.runtime.messages import Tier
 from drlctl.runtime.protocol.model_memory import ModelMemory
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+
+SEARCH_S = 30.0
+"""Longest search of a device for an edge from which to fetch its models."""
+OFFER_S, SEARCH_PAUSE_S = 1.0, 0.1
 
 
 class ModelSources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,10 +60,16 @@ class Provision(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def provide(
-    sources: ModelSources, tier: Tier, memory_bytes: int | None, context: Context, upstream: str, providers: tuple[str, ...] = (CPU,)
+    sources: ModelSources,
+    tier: Tier,
+    memory_bytes: int | None,
+    context: Context,
+    upstream: str | Callable[[], Sequence[str]],
+    providers: tuple[str, ...] = (CPU,),
 ) -> Provision:
     """Get the manifests, and load all models if `preload` is set. Blocks until that is done. `providers` as in Engine.
 
+    `upstream`: the node above, or edges as in `edge_with`.
     Raises UnknownModel, PeerLost, WrongContent and NotStored like `fetch_manifest`; InvalidConfig if models must be fetched without a
     node above, or if all models do not fit into memory.
     """
@@ -72,7 +83,8 @@ def provide(
         if to_fetch:
             if not upstream:
                 raise InvalidConfig(f"cannot fetch {', '.join(to_fetch)} without a node above: set model_dirs or upstream")
-            session = stack.enter_context(Session(context, upstream))
+            address = upstream if isinstance(upstream, str) else edge_with(to_fetch, context, upstream)
+            session = stack.enter_context(Session(context, address))
             found.update((name, fetch_manifest(session, name, store)) for name in to_fetch)
         engines = {name: Engine(StoredModel(manifest, store), providers=providers) for name, (manifest, _) in found.items()}
         model_memory = ModelMemory([manifest for manifest, _ in found.values()], memory_bytes)
@@ -82,6 +94,28 @@ def provide(
     bounded = memory_bytes is not None or not preload
     files = {name: file for name, (_, file) in found.items()}
     return Provision(engines=engines, manifests=files, store=store, model_memory=model_memory if bounded else None)
+
+
+def edge_with(models: Collection[str], context: Context, edges: Callable[[], Sequence[str]]) -> str:
+    """The first edge that offers these models. `edges` returns the trusted addresses that are known so far.
+
+    Raises PeerLost after SEARCH_S.
+    """
+    until_s, troubles = time.monotonic() + SEARCH_S, dict[str, str]()
+    while time.monotonic() < until_s:
+        for address in edges():
+            try:
+                with Session(context, address) as session:
+                    offer = session.offer(OFFER_S)
+            except (PeerError, NotAllowed) as exc:
+                troubles[address] = str(exc)
+                continue
+            if not offer.stopping and all(model in offer.models for model in models):
+                return address
+            troubles[address] = f"{offer.name} is stopping" if offer.stopping else f"{offer.name} has {', '.join(offer.models)}"
+        time.sleep(SEARCH_PAUSE_S)
+    found = "; ".join(troubles.values()) or "start one with --announce, and run `drlctl keys allow NAME KEY --role edge` here"
+    raise PeerLost(f"found no edge with {', '.join(models)} within {SEARCH_S:g} s: {found}")
 
 
 def first_model(sources: ModelSources) -> str:

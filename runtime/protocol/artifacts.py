@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from drlctl.runtime.artifacts.manifest import StoredFile
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.messages import Chunk, ChunkQuery, DistributionMessage, ManifestFound, ManifestQuery, NotHere
 from drlctl.runtime.protocol.artifact_client import Downloads, Trouble
 from drlctl.runtime.protocol.artifact_server import Uploads
@@ -28,11 +28,18 @@ class Distribution:
         upstream: Connection | None,
         downstream: Downstream,
     ) -> None:
-        self._up = upstream
+        self._up, self._manifests, self._model_memory = upstream, dict(manifests), model_memory
         self._downloads = Downloads(upstream)
-        self._uploads = Uploads(manifests, upstream, downstream, self._downloads)
+        self._uploads = Uploads(self._manifests, upstream, downstream, self._downloads)
         self._everything = tuple(sorted(f"{manifest.model}/{variant}" for manifest in models for variant in manifest.variants))
         self.loading = Loading(model_memory, self._downloads) if model_memory is not None else None
+
+    def add(self, manifest: Manifest, file: StoredFile) -> None:
+        """Distribute and load a further model. `file`: that of its manifest."""
+        self._manifests[manifest.model] = file
+        self._everything = tuple(sorted([*self._everything, *(f"{manifest.model}/{variant}" for variant in manifest.variants)]))
+        if self._model_memory is not None:
+            self._model_memory.add_model(manifest)
 
     @property
     def loaded(self) -> tuple[str, ...]:

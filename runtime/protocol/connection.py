@@ -53,9 +53,15 @@ class Connection:
     """
 
     def __init__(self, link: EmulatedLink | None, period_s: float, timeout_s: float, target: Source = "up", name: bytes = b"") -> None:
-        self._link, self._target, self._name = link, target, name
+        self._link, self._target, self.name = link, target, name
         self._period_s, self._timeout_s = period_s, timeout_s
+        self._notes: list[Note] = []
+        self._sequence = 0
+        self._reset()
+
+    def _reset(self) -> None:
         self.estimator = LinkEstimator()
+        self._has_loss = False
         self._nodes: tuple[NodeTelemetry, ...] = ()
         self._links: tuple[LinkView, ...] = ()
         self._pong_at_s = 0.0
@@ -63,14 +69,25 @@ class Connection:
         """None while the node is unreachable."""
         self._leaving: Literal["no", "yes", "released"] = "no"
         """Whether the node will stop, and whether it knows that it has no more work of this node."""
-        self._notes: list[Note] = []
         self._lost_at_s = math.inf
         """When it is lost unless something arrives."""
         self._pinged: dict[int, float] = {}
-        self._sequence = 0
         self._next_ping_at_s = 0.0
         self._on_the_way: dict[int, _OnTheWay] = {}
         self._lag = Lag()
+
+    def switch(self, name: bytes, at_s: float) -> None:
+        """Lead to another node, and forget what is known about the present one."""
+        self._reset()
+        self.name, self._next_ping_at_s = name, at_s
+
+    def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
+        """Take work before the first heartbeat, because the node has just reported this in another way."""
+        self._nodes, self._links, self._pong_at_s = pong.nodes, pong.links, at_s
+        if self._link is not None:  # the report has skipped the emulated delay
+            round_trip_s += 2 * (self._link.control_arrives_at_s(at_s) - at_s)
+        self.estimator.on_pong(round_trip_s)
+        self._heard_at_s, self._lost_at_s = at_s, at_s + self._timeout_s + round_trip_s
 
     def restart_link(self, client: Client, seed: int) -> None:
         """Start a client's episode: its payloads follow another rate trace, and the rate is measured again."""
@@ -94,7 +111,7 @@ class Connection:
         self._set_out(request_id, size, at_s, transfer)
         send = Send(
             target=self._target,
-            peer=self._name,
+            peer=self.name,
             frames=frames,
             release_at_s=transfer.arrives_at_s if transfer is not None else 0.0,
             request_id=request_id,
@@ -105,7 +122,7 @@ class Connection:
         """Send a control message; `past_emulation`: without emulated delay."""
         emulate = self._link is not None and not past_emulation
         release_at_s = self._link.control_arrives_at_s(at_s) if emulate and self._link is not None else 0.0
-        return Send(target=self._target, peer=self._name, frames=to_frames(message), release_at_s=release_at_s)
+        return Send(target=self._target, peer=self.name, frames=to_frames(message), release_at_s=release_at_s)
 
     def sending_s(self, request_id: int, num_bytes: int, at_s: float) -> float:
         """Expected seconds to send a payload, without waiting; 0 if the rate was not measured lately."""
@@ -223,12 +240,19 @@ class Connection:
         """The node is unreachable until something arrives from it."""
         if self._heard_at_s is not None:
             self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
+            self._has_loss = True
         self._heard_at_s, self._lost_at_s = None, math.inf
+
+    def take_loss(self) -> bool:
+        """Whether the node was lost since the last call."""
+        has_loss, self._has_loss = self._has_loss, False
+        return has_loss
 
     def on_leaving(self) -> None:
         """The node will stop. It finishes the work that it has."""
-        self._leaving = "yes"
-        self._notes.append(Note(text="a node is leaving", details={"node": self._shown_name}))
+        if self._leaving == "no":
+            self._leaving = "yes"
+            self._notes.append(Note(text="a node is leaving", details={"node": self._shown_name}))
 
     def release(self, at_s: float) -> list[Send]:
         """Tell a leaving node, once, that it has no more work of this node."""
@@ -244,7 +268,7 @@ class Connection:
 
     @property
     def _shown_name(self) -> str:
-        return self._name.decode() or "the node above"
+        return self.name.decode() or "the node above"
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """Store the node's telemetry. True if the Pong answers a probe."""
@@ -389,6 +413,10 @@ class Downstream:
         """This node has no more work of the peer."""
         if peer in self._nodes:
             self._nodes[peer].is_released = True
+
+    def forget(self, peer: bytes) -> None:
+        """The peer has left for another node. It may come back."""
+        self._nodes.pop(peer, None)
 
     def is_needed(self, at_s: float) -> bool:
         """Whether a node that pinged lately may still send work, although this one will stop."""

@@ -14,6 +14,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
+from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Message, NotHereReason
 from drlctl.runtime.transport.codecs.payload import Payload
@@ -162,7 +163,46 @@ class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
     change: Literal["opened", "closed", "moving"]
     at_s: float
     peer: bytes = b""
-    """Name of the neighbour."""
+    """Name of the neighbour, or address of a device's edge."""
+
+
+class Announced(msgspec.Struct, frozen=True, kw_only=True):
+    """These edges are announced on the local network now. The device need not trust them."""
+
+    addresses: tuple[str, ...]
+    at_s: float
+
+
+class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
+    """A CopyService has fetched all files of a model, and loaded it if the node keeps all models in memory."""
+
+    manifest: Manifest
+    file: StoredFile
+    """The file of the manifest."""
+    at_s: float
+    fetched_bytes: int = 0
+    fixed_fractions: dict[str, float] = {}
+    """By variant, as in Identity."""
+    loaded: tuple[str, ...] = ()
+    """Variants in the memory of the other edge, as in NodeTelemetry."""
+
+
+class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
+    """A CopyService has fetched a page of the cache. `last` as in CachePage."""
+
+    answers: tuple[StoredAnswer, ...]
+    last: int
+    at_s: float
+
+
+class CopyEnded(msgspec.Struct, frozen=True, kw_only=True):
+    """A CopyService has succeeded or failed."""
+
+    at_s: float
+    error: str = ""
+
+
+Copied = ModelCopied | AnswersCopied | CopyEnded
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
@@ -194,6 +234,8 @@ Event = (
     | TrainerDone
     | Undelivered
     | ConnectionChanged
+    | Announced
+    | Copied
     | Stop
     | Tick
 )
@@ -307,6 +349,21 @@ class UseControllers(msgspec.Struct, frozen=True, kw_only=True):
     addresses: frozenset[bytes]
 
 
+class UseEdges(msgspec.Struct, frozen=True, kw_only=True):
+    """Connect to the edges at these addresses, and disconnect from all others. It follows only from a Tick."""
+
+    addresses: frozenset[bytes]
+
+
+class CopyService(msgspec.Struct, frozen=True, kw_only=True):
+    """Copy models and cached answers from the edge at `source`."""
+
+    source: str
+    with_models: bool
+    after: int | None
+    """As in CacheQuery; None: copy no answers."""
+
+
 class DropHeld(msgspec.Struct, frozen=True, kw_only=True):
     """A client starts an episode: drop delayed messages of its requests."""
 
@@ -341,6 +398,8 @@ Instruction = (
     | KeepFile
     | ReadPart
     | UseControllers
+    | UseEdges
+    | CopyService
     | TrainingTask
     | CutOff
     | Note

@@ -79,6 +79,10 @@ class Failover:
         if self._breakers:
             self._breakers.pop(tier, None)
 
+    def forget(self) -> None:
+        """The device has another edge, where nothing has failed yet."""
+        self._breakers.clear()
+
     def reported(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
         """Reports arrived. A lost tier that has sent one since is back."""
         if self._breakers:

@@ -32,6 +32,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Model -> variant -> share of a run's time that a batch takes only once; needed for batches."""
     slowdowns_above: tuple[float, ...] = ()
     """Slowdowns of the tiers above, nearest first."""
+    instance: str = ""
+    """Random digits that tell this process from all others; empty: its name does."""
 
 
 class HostedModels:
@@ -45,6 +47,10 @@ class HostedModels:
 
     def __iter__(self) -> Iterator[Manifest]:
         return iter(self._manifests.values())
+
+    def add(self, manifest: Manifest) -> None:
+        """Serve a further model."""
+        self._manifests[manifest.model] = manifest
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -53,6 +53,8 @@ class Loading:
         self._pending: dict[Segment, _Pending] = {}
         self._names: tuple[str, ...] | None = None
         self.counters: Counter[str] = Counter()
+        self.errors: dict[Segment, str] = {}
+        """Why the latest attempt to load a segment has failed."""
 
     # ------------------------------------------------------------ waiting
 
@@ -117,6 +119,16 @@ class Loading:
                 out += self._begin(absent, evicted)
         return out
 
+    def preload(self, segments: Iterable[Segment]) -> tuple[list[Instruction], list[Segment]]:
+        """Load those segments that fit without evicting any, and return them too."""
+        before = set(self._model_memory)
+        fitting = [segment for segment in segments if self._model_memory.add_if_free(segment)]
+        return self._begin([segment for segment in fitting if segment not in before], ()), fitting
+
+    def is_loading(self, segments: Iterable[Segment]) -> bool:
+        """Whether one of the segments is being loaded."""
+        return any(segment in self._pending for segment in segments)
+
     def take_ended(self) -> list[Ended]:
         """Remove and return those whose segments are all in memory, or cannot be loaded."""
         ended = [entry for entry in self._line if entry.trouble is not None or (entry.admitted and self.ready(entry.segments))]
@@ -133,6 +145,7 @@ class Loading:
             return self._give_up(event.segment, Trouble(reason="storage", message=event.error or "a fetched file was evicted"))
         if not missing:
             del self._pending[event.segment]
+            self.errors.pop(event.segment, None)
             self._names = None
             self.counters["loads"] += 1
             return []
@@ -167,6 +180,7 @@ class Loading:
         self._model_memory.remove(segment)
         self._names = None
         self.counters["failed_loads"] += 1
+        self.errors[segment] = trouble.message
         for entry in self._line:
             if entry.admitted and segment in entry.segments and entry.trouble is None:
                 entry.trouble = trouble

@@ -30,6 +30,10 @@ class ModelMemory:
     def __iter__(self) -> Iterator[Segment]:
         return iter(self._segments)
 
+    def add_model(self, manifest: Manifest) -> None:
+        """Allow the segments of a further model."""
+        self._manifests[manifest.model] = manifest
+
     def use(self, segments: Iterable[Segment]) -> None:
         """Mark these segments as most recently used."""
         for segment in segments:
@@ -58,6 +62,13 @@ class ModelMemory:
             return None
         self._segments, self._sharing, self.num_bytes = trial._segments, trial._sharing, trial.num_bytes
         return evicted
+
+    def add_if_free(self, segment: Segment) -> bool:
+        """Add a segment if it fits beside all others. Returns whether it is present now."""
+        self._add(segment)
+        if not self.fits:
+            self.remove(segment)
+        return segment in self
 
     @property
     def fits(self) -> bool:

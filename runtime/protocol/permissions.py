@@ -14,6 +14,7 @@ from drlctl.runtime.keys.identity import curve_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
+    CacheQuery,
     ChunkQuery,
     Contribution,
     Decided,
@@ -24,12 +25,15 @@ from drlctl.runtime.messages import (
     Gossip,
     Join,
     KeyShares,
+    Leaving,
     ManifestQuery,
     MaskKeys,
     Measure,
     Message,
+    OfferQuery,
     PeerState,
     Ping,
+    Redirect,
     Refused,
     Revealed,
     SetTau,
@@ -37,6 +41,7 @@ from drlctl.runtime.messages import (
     StartEpisode,
     StatusQuery,
     Submit,
+    TakeOver,
     Tier,
     Upload,
     Uploaded,
@@ -50,15 +55,18 @@ MAX_LOGGED = 1000
 """Reasons that are logged. They can contain text of the sender, who could fill the disk."""
 _FROM_CLIENTS = (Join, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
+_COPYING = (OfferQuery, ManifestQuery, ChunkQuery)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Decided, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery),
     "controller": (StatusQuery,),
     "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery, ManifestQuery, ChunkQuery),
     "learner": (StatusQuery,),
-    "peer": (Work, Ack, Ping, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery, SetTau, Contribution, Gossip, *_FROM_CLIENTS),
+    "peer": (Work, Ack, Ping, Leaving, StartEpisode, StatusQuery, SetTau, Contribution, Gossip, *_COPYING, *_FROM_CLIENTS),
+    "edge": (CacheQuery, *_COPYING),
+    "operator": (TakeOver, Redirect, OfferQuery, StatusQuery),
 }
 """Role -> messages that its holder may send to a node."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
+_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
 _DECISIONS = frozenset((Decided, Refused))
 
 
@@ -66,7 +74,7 @@ class Permissions:
     """The permissions on one node. `manifests`: hashes of the files that clients may fetch; peers may fetch all."""
 
     def __init__(self, tier: Tier, manifests: Collection[str], keyring: Keyring | None) -> None:
-        self._tier, self._manifests, self._keyring = tier, frozenset(manifests), keyring
+        self._tier, self._manifests, self._keyring = tier, set(manifests), keyring
         self._logged: set[str] = set()
 
     def refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
@@ -79,6 +87,10 @@ class Permissions:
             self._logged.add(reason)
             log.warning("refused a message: %s", reason)
         return reason
+
+    def add_manifest(self, sha256: str) -> None:
+        """Let clients fetch the manifest of a further model."""
+        self._manifests.add(sha256)
 
     def check_controller(self, address: str) -> None:
         """Raise InvalidConfig unless clients may let the controller at this address decide their requests."""
@@ -103,7 +115,7 @@ class Permissions:
         if not any(kind in ALLOWED[role] for role in sender.roles):
             needed = " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds) or "another node"
             return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}: see `drlctl keys allow`"
-        if isinstance(message, ChunkQuery) and "peer" not in sender.roles and message.sha256 not in self._manifests:
+        if isinstance(message, ChunkQuery) and {"peer", "edge"}.isdisjoint(sender.roles) and message.sha256 not in self._manifests:
             return f"{sender.name} may not copy the model: that needs the role peer"
         claimed = _claimed_name(message)
         if claimed in {"", sender.name}:
@@ -111,6 +123,21 @@ class Permissions:
         if self._tier == "cloud" and not keyring.has_name(claimed):
             return ""  # an edge passes on messages of devices that this node does not know
         return f"{sender.name} may not take part in a job as {claimed!r}: give its key the name of its node with `drlctl keys allow`"
+
+
+def trusts_edge(keyring: Keyring | None, address: str) -> bool:
+    """Whether a node may use an edge that somebody else has named: if the key in its address has the role edge.
+
+    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other hosts, unless it is `insecure`.
+    """
+    key = split_address(address)[1]
+    if keyring is None:
+        return not key
+    try:
+        holder = keyring.holder(curve_key(key))
+    except InvalidConfig:
+        return False
+    return holder is not None and "edge" in holder.roles
 
 
 def _claimed_name(message: Message) -> str:

@@ -6,15 +6,19 @@ results of equal tensors, because that distance is calibrated on pictures.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, content_version, question_of
+from drlctl.runtime.inference.cache.key import Question
+from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Decision, Tier, client_of
+from drlctl.runtime.messages import NOBODY, Decision, Tier, client_of
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.task import DeviceTask, Task
@@ -39,9 +43,18 @@ class RequestCache:
     def __init__(self, config: CacheConfig | None, models: HostedModels) -> None:
         self._models = models
         self._cache = ResultCache(config) if config is not None else None
-        self._versions = {manifest.model: content_version(manifest) for manifest in models}
-        by_similarity = config is not None and config.max_distance is not None
-        self._sketchers = {manifest.model: Sketcher(manifest.inputs) for manifest in models if by_similarity}
+        self.versions: dict[str, str] = {}
+        """Model -> its content version."""
+        self._by_similarity = config is not None and config.max_distance is not None
+        self._sketchers: dict[str, Sketcher] = {}
+        for manifest in models:
+            self.add(manifest)
+
+    def add(self, manifest: Manifest) -> None:
+        """Cache the answers of this model too."""
+        self.versions[manifest.model] = content_version(manifest)
+        if self._by_similarity:
+            self._sketchers[manifest.model] = Sketcher(manifest.inputs)
 
     @property
     def in_use(self) -> bool:
@@ -68,7 +81,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
-        manifest, version = self._models.of(decision), self._versions[decision.model]
+        manifest, version = self._models.of(decision), self.versions[decision.model]
         task.question = question_of(manifest, decision, tenant=task.tenant, stage=stage, version=version)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
@@ -87,8 +100,25 @@ class RequestCache:
         answer = self._answer(question.model, logits) if question is not None else []
         if self._cache is None or question is None or task.fingerprint is None or not answer:
             return
-        if 0 <= exit <= question.exit if question.early_exit else exit == question.exit:
+        if _may_answer(question, exit):
             self._cache.store(question, task.fingerprint, [*answer, np.array(exit)], at_s, owner=client_of(task.request_id))
+
+    def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
+        """The answers that were stored after the one with this number, for another node."""
+        return self._cache.since(number, at_s) if self._cache is not None else iter(())
+
+    def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
+        """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
+        question, key = stored.question, stored.key
+        if self._cache is None or self.versions.get(question.model) != question.version or len(stored.tensors) < 2:
+            return False
+        *answer, exit = stored.tensors
+        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not self._fits(question.model, answer):
+            return False
+        sketcher = self._sketchers.get(question.model)
+        if sketcher is None or len(key.sketch or b"") != sketcher.num_bytes:
+            key = msgspec.structs.replace(key, sketch=None)
+        return self._cache.store(question, key, stored.tensors, at_s, owner=NOBODY, left_s=stored.left_s)
 
     def forget(self, client: int | None = None) -> None:
         """Remove the answers to this client's requests; without a client, all answers."""
@@ -106,9 +136,16 @@ class RequestCache:
             tensors = unpack(logits).tensors
         except MalformedMessage:
             return []
+        return tensors if self._fits(model, tensors) else []
+
+    def _fits(self, model: str, tensors: list[np.ndarray]) -> bool:
         num_classes = len(self._models.find(model).classes)
         fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
-        return tensors if fits and all(np.isfinite(tensor).all() for tensor in tensors) else []
+        return fits and all(np.isfinite(tensor).all() for tensor in tensors)
+
+
+def _may_answer(question: Question, exit: int) -> bool:
+    return 0 <= exit <= question.exit if question.early_exit else exit == question.exit
 
 
 def _model_of(task: Task) -> str:

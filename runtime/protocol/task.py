@@ -53,6 +53,8 @@ class Task:
     """Part of the computation: decoding and encoding."""
     handed_at_s: float = 0.0
     """When the work was handed to the upward link; 0 before that."""
+    handed_to: bytes = b""
+    """Name of the connection that got it. A device may have changed its edge since."""
     answered_at_s: float = 0.0
     """When the answer arrived from above."""
     ready_at_s: float = 0.0

@@ -7,16 +7,33 @@ import math
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, NotAllowed, PeerLost
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import Decision, Failure, Measure, Measured, Message, Outcome, Refused, StatusQuery, StatusReport, Submit
+from drlctl.runtime.messages import (
+    Decision,
+    Failure,
+    Measure,
+    Measured,
+    Message,
+    Offer,
+    OfferQuery,
+    Outcome,
+    Refused,
+    ServiceQuery,
+    StatusQuery,
+    StatusReport,
+    Submit,
+)
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
+
+Answer = TypeVar("Answer")
 
 CONNECT_S = 5.0
 RETRY_S = 0.02
@@ -161,6 +178,18 @@ class Session:
         if not isinstance(answer, Measured):
             raise MalformedMessage(f"expected Measured, got {type(answer).__name__}")
         return answer
+
+    def offer(self, timeout_s: float = CONNECT_S) -> Offer:
+        """What an edge serves. Raises like `ask`."""
+        return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
+
+    def ask(self, query: ServiceQuery, kind: type[Answer], timeout_s: float = CONNECT_S) -> tuple[Answer, list[np.ndarray]]:
+        """An edge's answer and its tensors. Raises like `answer`, and MalformedMessage for an answer of another kind."""
+        self.send(query, timeout_s=timeout_s)
+        answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
+        if not isinstance(answer, kind):
+            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}")
+        return answer, tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
         """Wait for the answer with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""

@@ -53,7 +53,7 @@ class VirtualConnection(Connection):
         self._set_out(request_id, size, at_s, transfer)
         send = SimulatedSend(
             target=self._target,
-            peer=self._name,
+            peer=self.name,
             frames=[],
             release_at_s=transfer.arrives_at_s,
             request_id=request_id,
@@ -70,7 +70,7 @@ class VirtualConnection(Connection):
     def control(self, message: Message, at_s: float, *, past_emulation: bool = False) -> Send:
         """See Connection."""
         release_at_s = at_s if past_emulation else self._line.control_arrives_at_s(at_s)
-        return SimulatedSend(target=self._target, peer=self._name, frames=[], release_at_s=release_at_s, message=message)
+        return SimulatedSend(target=self._target, peer=self.name, frames=[], release_at_s=release_at_s, message=message)
 
     def send_update(self, transfer_id: int, num_bytes: int, at_s: float) -> float:
         """Send a training job's update, which no simulated node receives.  Returns its arrival time without jitter."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import heapq
+import itertools
+import math
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
@@ -36,7 +39,10 @@ class LruStore(Generic[K, V]):
         self.num_bytes = 0
         self._at_s = float("-inf")
         self._by_use: OrderedDict[K, _Slot[V]] = OrderedDict()
-        self._by_age: OrderedDict[K, None] = OrderedDict()
+        self._by_age: OrderedDict[K, _Slot[V]] = OrderedDict()
+        self._early: list[tuple[float, int, K]] = []
+        """Heap of the entries with a shorter lifetime. Some may have been removed or replaced."""
+        self._order = itertools.count()
 
     def __len__(self) -> int:
         return len(self._by_use)
@@ -49,10 +55,19 @@ class LruStore(Generic[K, V]):
         """Keys and values, least recently used first. Does not count as use."""
         return ((key, slot.value) for key, slot in self._by_use.items())
 
+    def by_age(self) -> Iterator[tuple[K, V, float]]:
+        """Keys, values and the seconds that they had left at the last `expire`, in the order of `put`."""
+        return ((key, slot.value, slot.expires_at_s - self._at_s) for key, slot in self._by_age.items())
+
     def expire(self, at_s: float) -> list[K]:
-        """Remove entries after their lifetime. Returns their keys, oldest first."""
+        """Remove entries after their lifetime. Returns their keys."""
         self._at_s = max(self._at_s, at_s)
         gone: list[K] = []
+        while self._early and self._early[0][0] <= self._at_s:
+            key = heapq.heappop(self._early)[2]
+            if key in self._by_use and self._by_use[key].expires_at_s <= self._at_s:
+                self.remove(key)
+                gone.append(key)
         while self._by_age:
             oldest = next(iter(self._by_age))
             if self._by_use[oldest].expires_at_s > self._at_s:
@@ -69,9 +84,10 @@ class LruStore(Generic[K, V]):
         self._by_use.move_to_end(key)
         return slot.value
 
-    def put(self, key: K, value: V, num_bytes: int) -> list[K]:
+    def put(self, key: K, value: V, num_bytes: int, left_s: float = math.inf) -> list[K]:
         """Add an entry at the time of the last `expire`. Returns the keys of the entries that were removed for it.
 
+        `left_s`: its lifetime, if that is shorter than the store's.
         Raises InvalidInput if the entry is larger than the budget, or if its key exists (`remove` it first).
         """
         if num_bytes > self.max_bytes or key in self._by_use:
@@ -81,8 +97,9 @@ class LruStore(Generic[K, V]):
             oldest = next(iter(self._by_use))
             self.remove(oldest)
             gone.append(oldest)
-        self._by_use[key] = _Slot(value=value, num_bytes=num_bytes, expires_at_s=self._at_s + self.ttl_s)
-        self._by_age[key] = None
+        self._by_use[key] = self._by_age[key] = _Slot(value=value, num_bytes=num_bytes, expires_at_s=self._at_s + min(self.ttl_s, left_s))
+        if left_s < self.ttl_s:
+            heapq.heappush(self._early, (self._at_s + left_s, next(self._order), key))
         self.num_bytes += num_bytes
         return gone
 

@@ -12,7 +12,8 @@ hashing, and one neighbour instead of its vote.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal
 
 import msgspec
@@ -62,9 +63,23 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
     """Hamming distance between the sketches; 0 for an exact hit."""
 
 
+class StoredAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of the cache, with all that another cache needs to store it."""
+
+    number: int
+    """Entries are numbered from 1 as they are stored."""
+    question: Question
+    key: Fingerprint
+    tensors: tuple[np.ndarray, ...]
+    left_s: float
+    """Rest of its lifetime."""
+
+
 class _Entry(msgspec.Struct, frozen=True):
     tensors: tuple[np.ndarray, ...]
     owner: int
+    number: int
+    key: Fingerprint
 
 
 class ResultCache:
@@ -95,10 +110,12 @@ class ResultCache:
         self._counts["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
-    def store(self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0) -> bool:
+    def store(
+        self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0, left_s: float = math.inf
+    ) -> bool:
         """Store a computed answer, replacing an older one. False if it is larger than the budget.
 
-        `owner`: the client for which it was computed. Other clients may receive it too.
+        `owner`: the client for which it was computed. Other clients may receive it too. `left_s`: a shorter lifetime.
         Raises InvalidInput for a digest or sketch of another length than the others.
         """
         self._check(question, key)
@@ -110,11 +127,19 @@ class ResultCache:
         if num_bytes > self._config.max_bytes:
             self._counts["refused"] += 1
             return False
-        self._left(self._store.put(place, _Entry(tuple(_frozen(tensor) for tensor in tensors), owner), num_bytes), "budget")
+        entry = _Entry(tuple(_frozen(tensor) for tensor in tensors), owner, self._counts["stored"] + 1, key)
+        self._left(self._store.put(place, entry, num_bytes, left_s), "budget")
         if key.sketch is not None:
             self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(key.digest, key.sketch)
         self._counts["stored"] += 1
         return True
+
+    def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
+        """The entries that were stored after the one with this number, in order. The cache must not change meanwhile."""
+        self._expire(at_s)
+        for (question, _), entry, left_s in self._store.by_age():
+            if entry.number > number:
+                yield StoredAnswer(number=entry.number, question=question, key=entry.key, tensors=entry.tensors, left_s=left_s)
 
     def clear(self, owner: int | None = None) -> None:
         """Remove all answers, or those computed for this client."""

@@ -1,0 +1,44 @@
+"""`drlctl move`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from drlctl.commands.options import InsecureOption, JsonOption
+
+
+def command(
+    source: Annotated[str, typer.Argument(help="Address of the edge that has the service: tcp://KEY@HOST:PORT.")],
+    target: Annotated[str, typer.Argument(help="Address of the running edge that gets it, as the devices reach it.")],
+    wait: Annotated[float, typer.Option(min=0.0, help="Seconds to wait until all devices have left SOURCE.")] = 10.0,
+    insecure: InsecureOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Move an edge's models, cache and devices to another edge.
+
+    TARGET fetches and loads the models of SOURCE, and copies its result cache.  Then the devices change over, while SOURCE finishes their
+    requests.  The exit code is 1 if a device stays.  To undo a move, move back.
+
+    Your key needs the role operator on both edges.  Each edge's key needs the role edge on the other, and TARGET's on the devices.
+    """
+    from drlctl.console.output import note, print_json, print_text
+    from drlctl.runtime.transport.sockets import Context
+    from drlctl.system.move import move
+
+    with Context(insecure=insecure) as context:
+        moved = move(context, source, target, wait, note)
+    if as_json:
+        print_json(moved)
+    else:
+        print_text(f"models          {', '.join(moved.models)} ({moved.fetched_bytes / 1e6:.1f} MB fetched)")
+        print_text(f"cached answers  {moved.num_answers}")
+        print_text(f"devices         {moved.num_moved} of {moved.num_moved + moved.num_staying}")
+        if moved.num_unloaded:
+            print_text(f"{moved.num_unloaded} segments do not fit into the memory of {moved.target}, and are loaded on demand")
+        if moved.num_staying:
+            print_text(f"still on {moved.source}: {', '.join(moved.staying)}; `drlctl status --address DEVICE` says why")
+        else:
+            print_text(f"moved to {moved.target} in {moved.duration_s:.1f} s; {moved.source} can be stopped")
+    raise typer.Exit(1 if moved.num_staying else 0)

@@ -1,0 +1,88 @@
+"""The move of a service from one edge to another: first its models and its cache, then its devices."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from drlctl.runtime.errors import InvalidConfig, PeerError
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.messages import Offer, Redirect, Redirected, TakenOver, TakeOver
+from drlctl.runtime.transport.session import Session, session_ids
+from drlctl.runtime.transport.sockets import Context, is_local
+
+POLL_S = 0.05
+
+
+class Moved(msgspec.Struct, frozen=True, kw_only=True):
+    """What a move has done. `source` and `target` are the names of the edges."""
+
+    source: str
+    target: str
+    models: tuple[str, ...]
+    fetched_bytes: int
+    num_unloaded: int
+    """As in TakenOver."""
+    num_answers: int
+    """Cached answers that the target has stored."""
+    num_moved: int
+    """Devices that have left the source."""
+    num_staying: int
+    staying: tuple[str, ...]
+    """Names of the first devices that have not."""
+    duration_s: float
+
+
+def move(context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
+    """Move the service between the edges at two addresses. `wait_s`: longest wait for the devices. `tell` gets each step.
+
+    Raises InvalidConfig if the target is unfit, PeerError if it cannot take over, PeerLost and NotAllowed. No device is redirected
+    before the target is ready, and a move that was interrupted can be repeated.
+    """
+    if is_local(source) != is_local(target) or any("//0.0.0.0:" in split_address(one)[0] for one in (source, target)):
+        raise InvalidConfig(f"give both addresses as the devices reach them, not with 0.0.0.0 or 127.0.0.1; got {source} and {target}")
+    began_s, ids = time.monotonic(), session_ids()
+    with Session(context, source) as old, Session(context, target) as new:
+        before, after = old.offer(), new.offer()
+        _check(before, after)
+        tell(f"{after.name} copies {', '.join(before.models)} and the cache of {before.name}")
+        copied = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source))
+        tell(f"{before.name} sends its devices to {after.name}")
+        first = left = old.ask(Redirect(request_id=next(ids), target=target), Redirected)[0]
+        until_s = time.monotonic() + wait_s
+        while left.num_devices and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+            left = old.ask(Redirect(request_id=next(ids), target=target), Redirected)[0]
+        rest = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
+    return Moved(
+        source=before.name,
+        target=after.name,
+        models=tuple(before.models),
+        fetched_bytes=copied.fetched_bytes,
+        num_unloaded=copied.num_unloaded,
+        num_answers=copied.num_answers + rest.num_answers,
+        num_moved=max(0, first.num_devices - left.num_devices),
+        num_staying=left.num_devices,
+        staying=left.devices,
+        duration_s=time.monotonic() - began_s,
+    )
+
+
+def _check(source: Offer, target: Offer) -> None:
+    if source.instance == target.instance:
+        raise InvalidConfig(f"expected two edges, but both addresses belong to {source.name}")
+    if target.stopping:
+        raise InvalidConfig(f"{target.name} is stopping; choose another edge")
+    if len(target.load.nodes) < len(source.load.nodes):
+        raise InvalidConfig(f"{source.name} reaches a cloud and {target.name} does not, so requests would fail; check its --upstream")
+
+
+def _take_over(session: Session, name: str, query: TakeOver) -> TakenOver:
+    """Ask until the edge is done. It gives up by itself if the source does not answer."""
+    while (report := session.ask(query, TakenOver)[0]).phase != "done":
+        if report.phase == "failed":
+            raise PeerError(f"{name} cannot take over: {report.error}")
+        time.sleep(POLL_S)
+    return report

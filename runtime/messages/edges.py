@@ -1,0 +1,106 @@
+"""Messages with which a device chooses its edge, and with which a service moves to another edge.
+
+    device    OfferQuery  ──►  each edge that it trusts   ──►  Offer            twice a second
+    operator  TakeOver    ──►  the new edge               ──►  TakenOver        repeated until it is done
+    new edge  CacheQuery  ──►  the old edge               ──►  CachePage        after the models (artifacts.py)
+    operator  Redirect    ──►  the old edge               ──►  Redirected       repeated until its devices have left
+
+Each question may be lost or repeated. Devices learn of a move from the next Offer.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count, Name
+from drlctl.runtime.messages.control import Pong
+
+Address = Annotated[str, msgspec.Meta(pattern=r"\A(tcp|ipc)://[!-~]{1,400}\Z")]
+
+
+class OfferQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks an edge what it serves."""
+
+    request_id: int
+    used_by: Name | None = None
+    """Name of the device that asks, if it sends its requests to this edge or still waits for answers."""
+
+
+class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to OfferQuery."""
+
+    request_id: int
+    name: Name
+    instance: Name
+    """Identifies the edge's process, which may have several addresses."""
+    models: dict[Name, Name]
+    """Model -> its content version."""
+    load: Pong
+    """Telemetry of the edge and its cloud, as after a ping."""
+    stopping: bool = False
+    moved_to: Address | None = None
+    """The edge that devices should use instead, if they trust it."""
+
+
+class TakeOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Operator to an edge: copy the models and the result cache of the edge at `source`. With the same id again: how far is it?"""
+
+    request_id: int
+    source: Address
+    after: Count | None = None
+    """`last` of an earlier TakenOver: copy only the answers that were cached since."""
+
+
+class TakenOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to TakeOver."""
+
+    request_id: int
+    phase: Literal["copying", "loading", "done", "failed"]
+    error: str = ""
+    fetched_bytes: Count = 0
+    """Model files that the edge did not have."""
+    num_unloaded: Count = 0
+    """Segments that stay on the disk until a request needs them, because the memory for models is full."""
+    num_answers: Count = 0
+    """Cached answers that it has stored."""
+    last: Count = 0
+    """As in CachePage."""
+
+
+class CacheQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks an edge for the cached answers after the one with this number. They are numbered from 1 as they are stored."""
+
+    request_id: int
+    after: Count
+
+
+class CachePage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to CacheQuery. One uint8 tensor follows, with some of the answers (runtime/inference/cache/pages.py)."""
+
+    request_id: int
+    last: Count
+    """Number of the last of them."""
+    has_more: bool
+
+
+class Redirect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Operator to an edge: send your devices to the edge at `target`."""
+
+    request_id: int
+    target: Address
+
+
+class Redirected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to Redirect."""
+
+    request_id: int
+    num_devices: Count
+    """Devices that still use the edge."""
+    devices: tuple[Name, ...]
+    """Names of the first of them."""
+
+
+ServiceQuery = OfferQuery | TakeOver | CacheQuery | Redirect
+EdgeMessage = ServiceQuery | Offer | TakenOver | CachePage | Redirected

@@ -1,0 +1,166 @@
+"""The service of an edge, its models and its result cache: offered to devices, and moved to or from another edge.
+
+old edge    CacheQuery --> CachePage        Redirect --> its offers name the new edge; it still answers every request
+new edge    TakeOver --> CopyService --> ModelCopied ... AnswersCopied ... CopyEnded --> [segments in memory] --> done
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from drlctl.runtime.artifacts.segments import Segment, all_segments
+from drlctl.runtime.inference.cache.pages import write_page
+from drlctl.runtime.messages import (
+    MAX_NAME_CHARS,
+    CachePage,
+    CacheQuery,
+    Message,
+    Offer,
+    OfferQuery,
+    Redirect,
+    Redirected,
+    ServiceQuery,
+    TakenOver,
+    TakeOver,
+)
+from drlctl.runtime.protocol.artifacts import Distribution
+from drlctl.runtime.protocol.edge_choice import ASK_S, MAX_UNANSWERED
+from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
+from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.result_cache import RequestCache
+from drlctl.runtime.protocol.status import StatusReporter
+from drlctl.runtime.transport.frames import to_frames
+
+USED_S = (MAX_UNANSWERED + 1) * ASK_S
+"""A device that has asked nothing for this long does not use the edge any more."""
+MAX_NAMED = 20
+"""Most devices that Redirected names."""
+
+
+class Service:
+    """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        models: HostedModels,
+        cache: RequestCache,
+        distribution: Distribution,
+        reporter: StatusReporter,
+        trusts: Callable[[str], bool],
+    ) -> None:
+        self._identity, self._models, self._cache = identity, models, cache
+        self._distribution, self._reporter, self._trusts = distribution, reporter, trusts
+        self._devices: dict[bytes, tuple[str, float]] = {}
+        """Peer -> name of a device that uses this edge, and when it said so last; the oldest first."""
+        self._copy: TakenOver | None = None
+        """How far the latest TakeOver is."""
+        self._loads: list[Segment] = []
+        self.moved_to: str | None = None
+
+    def on_query(self, peer: bytes, query: ServiceQuery, is_stopping: bool, at_s: float) -> list[Instruction]:
+        """Answer a device, an operator or another edge."""
+        match query:
+            case OfferQuery():
+                self.release(peer, at_s)
+                if query.used_by is not None:
+                    self._devices[peer] = query.used_by, at_s
+                return [_answer(peer, self._offer(query.request_id, is_stopping, at_s))]
+            case CacheQuery():
+                answers = self._cache.since(query.after, at_s)
+                data, last = write_page(answers)
+                page = CachePage(request_id=query.request_id, last=last or query.after, has_more=next(answers, None) is not None)
+                return [Send(target="down", peer=peer, frames=to_frames(page, [data]))]
+            case Redirect():
+                notes = [Note(text="the service has moved", details={"to": query.target})] if query.target != self.moved_to else []
+                self.moved_to = query.target
+                names = [name for name, said_at_s in self._devices.values() if at_s - said_at_s < USED_S]
+                left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names[:MAX_NAMED]))
+                return [*notes, _answer(peer, left)]
+            case TakeOver():
+                return self._take_over(peer, query)
+
+    def release(self, peer: bytes, at_s: float) -> None:
+        """The device does not use this edge. Silent devices are forgotten too."""
+        self._devices.pop(peer, None)
+        while self._devices and at_s - next(iter(self._devices.values()))[1] >= USED_S:
+            del self._devices[next(iter(self._devices))]
+
+    def _offer(self, request_id: int, is_stopping: bool, at_s: float) -> Offer:
+        name = self._identity.name[:MAX_NAME_CHARS] or "edge"
+        return Offer(
+            request_id=request_id,
+            name=name,
+            instance=self._identity.instance or name,
+            models=self._cache.versions,
+            load=self._reporter.pong(0, at_s),
+            stopping=is_stopping,
+            moved_to=self.moved_to,
+        )
+
+    # ------------------------------------------------------------ taking over
+
+    def _take_over(self, peer: bytes, query: TakeOver) -> list[Instruction]:
+        if self._copy is not None and self._copy.request_id == query.request_id:
+            if self._copy.phase == "loading":
+                self._copy = self._after_loading(self._copy)
+            return [_answer(peer, self._copy)]
+        error = ""
+        if self._copy is not None and self._copy.phase == "copying":
+            error = "it is copying a service already; try again later"
+        elif not self._trusts(query.source):
+            error = "it does not trust the old edge: run `drlctl keys allow NAME KEY --role edge` on its host"
+        if error:
+            return [_answer(peer, TakenOver(request_id=query.request_id, phase="failed", error=error))]
+        self._copy, self._loads = TakenOver(request_id=query.request_id, phase="copying", last=query.after or 0), []
+        job = CopyService(source=query.source, with_models=query.after is None, after=self._copy.last if self._cache.in_use else None)
+        notes = [Note(text="a service is taken over", details={"from": query.source})] if job.with_models else []
+        return [*notes, job, _answer(peer, self._copy)]
+
+    def on_copied(self, event: Copied) -> list[Instruction]:
+        """A part of the other edge's service has arrived."""
+        assert self._copy is not None, "only a TakeOver starts a copy"
+        match event:
+            case ModelCopied():
+                return self._host(event, self._copy)
+            case AnswersCopied():
+                num_stored = sum(self._cache.adopt(answer, event.at_s) for answer in event.answers)
+                self._copy = msgspec.structs.replace(self._copy, num_answers=self._copy.num_answers + num_stored, last=event.last)
+            case CopyEnded():
+                self._copy = msgspec.structs.replace(self._copy, phase="failed" if event.error else "loading", error=event.error)
+        return []
+
+    def _host(self, event: ModelCopied, copy: TakenOver) -> list[Instruction]:
+        """Serve the model, and load as much as fits beside what is in memory: first the variants that the old edge has loaded."""
+        manifest, loading = event.manifest, self._distribution.loading
+        if manifest.model not in self._models.names:
+            self._models.add(manifest)
+            self._cache.add(manifest)
+            self._distribution.add(manifest, event.file)
+            self._identity.fixed_fractions[manifest.model] = event.fixed_fractions
+        out: list[Instruction] = []
+        num_unloaded = copy.num_unloaded
+        if loading is not None:
+            segments = sorted(all_segments(manifest, "edge"), key=lambda segment: "/".join(segment.variant_key) not in event.loaded)
+            out, fitting = loading.preload(segments)
+            self._loads += fitting
+            num_unloaded += len(segments) - len(fitting)
+        self._copy = msgspec.structs.replace(copy, fetched_bytes=copy.fetched_bytes + event.fetched_bytes, num_unloaded=num_unloaded)
+        return out
+
+    def _after_loading(self, copy: TakenOver) -> TakenOver:
+        """An edge that has taken over a service wants devices again, also if its own service has moved before."""
+        loading = self._distribution.loading
+        if loading is not None:
+            if loading.is_loading(self._loads):
+                return copy
+            if error := next((loading.errors[segment] for segment in self._loads if segment in loading.errors), ""):
+                return msgspec.structs.replace(copy, phase="failed", error=f"cannot load a model: {error}")
+        self.moved_to = None
+        return msgspec.structs.replace(copy, phase="done")
+
+
+def _answer(peer: bytes, message: Message) -> Send:
+    return Send(target="down", peer=peer, frames=to_frames(message))
