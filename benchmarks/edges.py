@@ -2,7 +2,7 @@
 
 A device, two edges, a cloud and an operator each have a namespace, a key and a cache folder, and are joined by a bridge.  Nothing is
 emulated.  A client sends 100 requests a second, with 300 pictures in turn and a deadline of 500 ms.  A stand-in for the controller
-sends each to the edge.  Those that the device computes instead are counted as `on device`.
+sends each to the edge.  Those that the device computes instead are counted as `on device`.  Every second request skips the cache.
 """
 
 from __future__ import annotations
@@ -114,7 +114,10 @@ class Load:
         while not stop.is_set() or (len(outcomes) < num_sent and time.monotonic() < due_s + 2 * DEADLINE_S):
             if not stop.is_set() and time.monotonic() >= due_s:
                 number, num_sent, due_s = next(self._ids), num_sent + 1, due_s + 1 / RATE_PER_S
-                self._client.send(Submit(request_id=number, model=MODEL, deadline_s=DEADLINE_S), self._images[number % len(self._images)])
+                self._client.send(
+                    Submit(request_id=number, model=MODEL, deadline_s=DEADLINE_S, fresh=number % 2 == 0),
+                    self._images[number % len(self._images)],
+                )
             poller.wait(max(0.001, due_s - time.monotonic()))
             while (asked := self._controller.recv()) is not None:
                 if isinstance(observation := from_frames(asked[1])[0], Observation):
@@ -122,9 +125,10 @@ class Load:
             while (answer := self._client.receive(0.0)) is not None and isinstance(answer[0], Outcome):
                 outcomes.append(answer[0])
         good = [one for one in outcomes if one.status == "ok"]
+        hits = [one.reused != "no" for one in good if one.request_id % 2 and one.decision == ON_EDGE]
         print(
             f"{phase}: {num_sent} sent, {num_sent - len(good)} failed, {sum(one.decision != ON_EDGE for one in good)} on device,"
-            f" {sum(one.reused != 'no' for one in good)} from a cache, slowest {max(one.latency_s for one in good) * 1e3:.0f} ms",
+            f" {sum(hits)} of {len(hits)} from the cache, slowest {max(one.latency_s for one in good) * 1e3:.0f} ms",
             flush=True,
         )
 

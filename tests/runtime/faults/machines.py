@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
+from functools import partial
 
+import msgspec
 import numpy as np
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.inference.cache import CacheConfig
+from drlctl.runtime.inference.cache import CacheConfig, content_version
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Tier, UpdateHeader
 from drlctl.runtime.node.device_machine import DeviceMachine
 from drlctl.runtime.node.edge_machine import EdgeMachine
 from drlctl.runtime.node.input_inspector import Inspector
 from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.roaming_machine import RoamingDevice
 from drlctl.runtime.protocol.connection import Connection, Downstream
+from drlctl.runtime.protocol.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.events import (
     Computed,
     ComputedBatch,
+    CopyEnded,
+    CopyService,
     CutOff,
     DropHeld,
     Event,
@@ -39,6 +46,7 @@ from drlctl.runtime.protocol.events import (
     TrainerDone,
     Unload,
     UseControllers,
+    UseEdges,
 )
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peer_offload import HandoverConfig
@@ -50,6 +58,7 @@ from tests.runtime.protocol_helpers import CONTROLLER, make_identity, tiny_manif
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 NEIGHBOUR = b"tcp://neighbour:1"
+EDGES = ("tcp://a:1", "tcp://b:1")
 WEIGHTS = np.zeros(100, np.float32)
 
 
@@ -64,22 +73,28 @@ def cloud(*, reuses: bool = False) -> NodeMachine:
     return NodeMachine(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(None), cache=cache)
 
 
-def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False) -> EdgeMachine:
+def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, instance: str = "") -> EdgeMachine:
     """An edge that offloads work to neighbours."""
     return EdgeMachine(
-        make_identity("edge", max_waiting=64),
+        msgspec.structs.replace(make_identity("edge", max_waiting=64), instance=instance),
         HostedModels([tiny_manifest()]),
         upstream(),
         Downstream(None),
         cache=CacheConfig() if reuses else None,
         neighbours={name: Connection(None, PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours},
         handover=HandoverConfig(),
+        trusts=EDGES.__contains__,
     )
 
 
-def device(*, reuses: bool = False) -> DeviceMachine:
+def choice(listed: tuple[str, ...], trusts: Callable[[str], bool]) -> EdgeChoice:
+    """The edges of a device."""
+    return EdgeChoice("device", {"tiny": content_version(tiny_manifest())}, listed, trusts)
+
+
+def device(*, reuses: bool = False, edges: EdgeChoice | None = None) -> DeviceMachine:
     """A device with a controller. `reuses`: with a result cache and a frame filter."""
-    return DeviceMachine(
+    return (DeviceMachine if edges is None else partial(RoamingDevice, edges))(
         make_identity("device", max_waiting=64),
         HostedModels([tiny_manifest()]),
         upstream(),
@@ -101,6 +116,7 @@ def every_machine() -> dict[str, NodeMachine]:
         "edge": edge(),
         "edge with a cache": edge(reuses=True),
         "device": device(),
+        "device with several edges": device(edges=choice(EDGES, bool)),
         "device with a cache and a filter": device(reuses=True),
     }
 
@@ -117,7 +133,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | UseControllers() | DropHeld() | Unload() | CutOff() | Note():
+            case Send() | UseControllers() | UseEdges() | DropHeld() | Unload() | CutOff() | Note():
                 return None
             case Run():
                 return self._computed(instruction, at_s)
@@ -132,6 +148,8 @@ class Worker:
                 return Loaded(segment=segment, at_s=at_s)
             case KeepFile(sha256=sha256):
                 return FileKept(sha256=sha256, at_s=at_s)
+            case CopyService():
+                return CopyEnded(at_s=at_s, error=self._rng.choice(["", "failed"]))
             case ReadPart():
                 return PartRead(part=instruction, at_s=at_s, data=self._rng.choice([None, b"x" * 10]), num_bytes=10)
             case _:

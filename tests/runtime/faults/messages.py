@@ -13,8 +13,10 @@ import numpy as np
 from msgspec import inspect
 
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.messages import FitJob, Message, Submit, Work
-from tests.runtime.protocol_helpers import decision, features, image
+from tests.runtime.faults.machines import EDGES
+from tests.runtime.protocol_helpers import decision, features, image, tiny_manifest
 
 _type_info = functools.cache(inspect.type_info)
 TYPES: tuple[type[Any], ...] = typing.get_args(Message)
@@ -75,6 +77,8 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
             return tuple(_value(item, "", rng) for _ in range(rng.randrange(4)))
         case inspect.TupleType(item_types=items):
             return tuple(_value(item, "", rng) for item in items)
+        case inspect.DictType() if name == "models" and rng.random() < 0.8:
+            return {"tiny": content_version(tiny_manifest())}
         case inspect.DictType(key_type=key, value_type=item):
             return {_value(key, "", rng): _value(item, "", rng) for _ in range(rng.randrange(3))}
         case inspect.Metadata(type=inner):
@@ -87,6 +91,8 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
             return rng.choice(WHOLE if rng.random() < 0.3 else WHOLE[:5])
         case inspect.FloatType():
             return rng.choice(REAL if rng.random() < 0.3 else REAL[3:7])
+        case inspect.StrType(pattern=str()) if rng.random() < 0.8:
+            return rng.choice(EDGES)
         case inspect.StrType():
             return rng.choice(TEXTS)
         case inspect.AnyType():

@@ -17,7 +17,7 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Refused, Submit
 from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.events import Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
+from drlctl.runtime.protocol.events import Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered, UseEdges
 from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.machines import CONTROLLER, Worker
@@ -39,12 +39,14 @@ class Process(VirtualNode):
     """One start of a node. Messages to its id are lost after its end."""
 
     def __init__(self, network: Network, name: str, number: int) -> None:
-        machine = MAKERS[name]()
+        machine = network.make(name)
         super().__init__(network.clock, machine)
         self.name, self.peer = name, f"{name} {number}".encode()
         self.alive, self.frozen = True, False
         self._network, self._worker = network, Worker(machine.identity.tier, network.rng)
         self._missed: list[Event] = []
+        self.edges: list[str] = []
+        """Addresses of the latest UseEdges."""
 
     def handle(self, event: Event) -> None:
         """Handle an event now, or after the process has been thawed."""
@@ -64,6 +66,8 @@ class Process(VirtualNode):
         if isinstance(instruction, Send):
             self._network.send(self, instruction)
             return
+        if isinstance(instruction, UseEdges):
+            self.edges = [address.decode() for address in instruction.addresses]
         takes_s = self._network.rng.uniform(0.001, 0.05) if isinstance(instruction, Run | RunBatch) else 0.001
         done = self._worker.perform(instruction, self._clock.now_s + takes_s)
         if done is not None:
@@ -88,6 +92,10 @@ class Network:
         self.processes: dict[str, Process] = {}
         for name in MAKERS:
             self.start(name)
+
+    def make(self, name: str) -> NodeMachine:
+        """A new machine for the node."""
+        return MAKERS[name]()
 
     # ------------------------------------------------------------ faults
 

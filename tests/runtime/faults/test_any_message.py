@@ -9,10 +9,12 @@ import traceback
 import pytest
 
 from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.messages import Offer
 from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.roaming_machine import RoamingDevice
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
-from tests.runtime.faults.machines import CONTROLLER, NEIGHBOUR, Worker, every_machine
+from tests.runtime.faults.machines import CONTROLLER, EDGES, NEIGHBOUR, Worker, every_machine
 from tests.runtime.faults.messages import TYPES, mutated, random_message
 from tests.runtime.faults.seeds import seeds
 
@@ -74,6 +76,8 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             source, peer = rng.choice(SENDERS)
             if source == "neighbour" and machine.identity.tier != "edge":
                 continue
+            if isinstance(machine, RoamingDevice) and (source == "up" or isinstance(message, Offer)):
+                source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))
             host.take(Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer))
     assert len(reached) > len(TYPES) * 0.9

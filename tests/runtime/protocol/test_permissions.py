@@ -10,6 +10,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, new_seed, with_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role, allow, make_keys
 from drlctl.runtime.messages import (
+    CacheQuery,
     ChunkQuery,
     Contribution,
     Decided,
@@ -18,17 +19,21 @@ from drlctl.runtime.messages import (
     FitStart,
     Gossip,
     Join,
+    Leaving,
     Measure,
     Message,
+    OfferQuery,
     Pong,
+    Redirect,
     Refused,
     StatusQuery,
     Submit,
+    TakeOver,
     Tier,
     UpdateHeader,
     Work,
 )
-from drlctl.runtime.protocol.permissions import ALLOWED, Permissions
+from drlctl.runtime.protocol.permissions import ALLOWED, Permissions, trusts_edge
 
 DECISION = Decision(model="m", variant="fp32", cuts=(0, 0), exit=0)
 SUBMIT = Submit(request_id=1, model="m", deadline_s=1.0)
@@ -65,9 +70,14 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (WORK, {"peer"}),
         (START, {"trainer"}),
         (MEASURE, {"trainer"}),
-        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "learner"}),
-        (PUBLIC_FILE, {"client", "trainer", "peer"}),
-        (SECRET_FILE, {"peer"}),
+        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "learner", "operator"}),
+        (PUBLIC_FILE, {"client", "trainer", "peer", "edge"}),
+        (SECRET_FILE, {"peer", "edge"}),
+        (Leaving(), {"peer"}),
+        (OfferQuery(request_id=1), {"peer", "edge", "operator"}),
+        (CacheQuery(request_id=1, after=0), {"edge"}),
+        (TakeOver(request_id=1, source="tcp://a:1"), {"operator"}),
+        (Redirect(request_id=1, target="tcp://a:1"), {"operator"}),
         (DECIDED, {"client"}),
         (Pong(sequence=1, nodes=()), set()),
     ],
@@ -117,6 +127,14 @@ def test_a_client_cannot_choose_any_controller(keyring: Keyring) -> None:
     for address in ("tcp://127.0.0.1:1", with_key("tcp://127.0.0.1:1", KEYS["device"])):
         with pytest.raises(InvalidConfig, match="role controller"):
             permissions(keyring).check_controller(address)
+
+
+def test_an_edge_is_trusted_by_its_key(keyring: Keyring) -> None:
+    """A node with keys cannot be led to a connection without them."""
+    place = "tcp://127.0.0.1:1"
+    assert trusts_edge(keyring, with_key(place, keyring.own.public))
+    assert not any(trusts_edge(keyring, address) for address in (place, with_key(place, KEYS["device"]), with_key(place, "0" * 64)))
+    assert (trusts_edge(None, place), trusts_edge(None, with_key(place, keyring.own.public))) == (True, False)
 
 
 def test_every_role_has_messages() -> None:

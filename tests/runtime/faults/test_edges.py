@@ -1,0 +1,193 @@
+"""Simulation tests: a device chooses among edges, and changes its edge under load."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import msgspec
+import pytest
+
+from drlctl.runtime.messages import Offer, Redirect
+from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.protocol.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
+from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
+from drlctl.runtime.transport.frames import to_frames, unseal
+from tests.runtime.faults import machines
+from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
+from tests.runtime.faults.seeds import seeds
+from tests.runtime.faults.test_faults import break_something
+from tests.runtime.protocol_helpers import decision
+
+A, B, ALSO_A = "tcp://a:1", "tcp://b:1", "tcp://a:2"
+AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
+
+
+class Edges(Network):
+    """A network whose device can reach both edges, the first at two addresses."""
+
+    def __init__(self, seed: int, listed: tuple[str, ...] = (A, B), trusted: tuple[str, ...] = ()) -> None:
+        self._listed, self.trusted = listed, set(trusted)
+        self.contacted: set[str] = set()
+        self.offered: dict[str, dict[str, str]] = {}
+        """Edge -> the models that it offers instead of its own."""
+        self._open: set[tuple[str, Process, Process]] = set()
+        super().__init__(seed)
+        self._connect()
+        self.wait(0.3)
+
+    def make(self, name: str) -> NodeMachine:
+        if name == DEVICE:
+            return machines.device(edges=machines.choice(self._listed, self.trusted.__contains__))
+        return machines.edge(neighbours=(), instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
+
+    def _connect(self) -> None:
+        """Open and close the device's connections, as its sockets do."""
+        device = self.processes[DEVICE]
+        now = {(address, device, self.processes[AT[address]]) for address in device.edges or self._listed if address in AT}
+        now = {one for one in now if one[2].alive}
+        for change, connections in (("closed", self._open - now), ("opened", now - self._open)):
+            for address, process, _ in sorted(connections, key=lambda one: one[0]):
+                process.handle(ConnectionChanged(source="up", peer=address.encode(), change=change, at_s=self.clock.now_s))
+        self._open = now
+        self.clock.at(self.clock.now_s + 0.01, self._connect)
+
+    def send(self, sender: Process, send: Send) -> None:
+        if sender.name in self.offered and isinstance(offer := unseal(send.frames)[0], Offer):
+            send = msgspec.structs.replace(send, frames=to_frames(msgspec.structs.replace(offer, models=self.offered[sender.name])))
+        super().send(sender, send)
+
+    def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
+        if sender.name == DEVICE:
+            self.contacted.add(send.peer.decode())
+            return self.processes.get(AT.get(send.peer.decode(), "")), "down", sender.peer + b"|" + send.peer
+        peer, _, address = send.peer.partition(b"|")
+        return (self.processes[DEVICE], "up", address) if peer == self.processes[DEVICE].peer else super()._route(sender, send)
+
+    def wait(self, duration_s: float = 2.5) -> dict[str, str]:
+        """Let time pass. Returns the states of the device's edges."""
+        self.clock.run(self.clock.now_s + duration_s)
+        return {edge.address: edge.state for edge in self.processes[DEVICE].machine.status(0, self.clock.now_s).edges}
+
+    def load(self, *, is_pinned: bool = True) -> None:
+        """Plan 40 requests in 1.5 s. Pinned ones must use an edge, and are never tried again."""
+        for request_id in range(40):
+            self.clock.at(
+                self.clock.now_s + self.rng.uniform(0, 1.5), self.submit, request_id, decision((0, 3)) if is_pinned else None, 2.0
+            )
+
+    def statuses(self) -> Counter[str]:
+        return Counter(outcome.status for answers in self.outcomes.values() for _, outcome in answers)
+
+    def results(self, name: str) -> int:
+        return self.processes[name].machine.counters["results"]
+
+    def announce(self, *addresses: str) -> None:
+        self.processes[DEVICE].handle(Announced(addresses=addresses, at_s=self.clock.now_s))
+
+    def redirect(self, name: str, target: str) -> None:
+        self.processes[name].receive("down", b"operator", Redirect(request_id=0, target=target))
+
+
+@pytest.mark.parametrize("how", ["move", "stop", "kill", "cut"])
+def test_no_request_fails_when_the_edge_goes(how: str) -> None:
+    """After a move or a stop, the old edge answers what it has. Its second address does not count as another edge."""
+    for seed in seeds(10):
+        network = Edges(seed, (A,), (B,)) if how == "move" else Edges(seed, (A, ALSO_A, B))
+        network.load(is_pinned=how in ("move", "stop"))
+        network.wait(0.5)
+        match how:
+            case "move":
+                network.redirect(EDGE, B)
+            case "cut":
+                network.cut.add(frozenset({DEVICE, EDGE}))
+            case _:
+                getattr(network, how)(EDGE)
+        assert network.wait()[B] == "in use"
+        assert network.statuses() == {"ok": 40}, f"seed {seed}"
+        assert network.results(EDGE) > 0 < network.results(OTHER)
+        assert network.processes[DEVICE].machine.counters["edge_changes"] == 1
+        assert network.processes[EDGE].alive == (how in ("move", "cut"))
+
+
+def test_requests_of_a_former_edge_that_dies_are_decided_again() -> None:
+    num_again = 0
+    for seed in seeds(10):
+        network = Edges(seed)
+        network.load(is_pinned=False)
+        network.redirect(EDGE, B)
+        while network.wait(0.01)[B] != "in use":
+            continue
+        network.kill(EDGE)
+        network.wait()
+        assert network.statuses() == {"ok": 40}
+        num_again += network.processes[DEVICE].machine.counters["decided_again"]
+    assert num_again
+
+
+def test_an_untrusted_edge_gets_no_message() -> None:
+    """Not if it is announced, named as the successor, or the last one left. Trust may come and go while the device runs."""
+    network = Edges(0, (A,))
+    network.announce(B)
+    network.redirect(EDGE, B)
+    assert network.wait() == {A: "in use", B: UNTRUSTED}
+    network.kill(EDGE)
+    assert network.wait() == {A: SILENT, B: UNTRUSTED}
+    assert network.contacted == {A}
+    network.trusted.add(B)
+    assert network.wait()[B] == "in use"
+    network.trusted.clear()
+    network.wait(0.6)
+    network.contacted.clear()
+    network.load()
+    assert network.wait()[B] == UNTRUSTED
+    assert B not in network.contacted
+
+
+def test_announcements_do_not_take_edges_away() -> None:
+    network = Edges(0, (), (A, B))
+    network.announce(A, B)
+    before = network.wait()
+    assert sorted(before.values()) == ["in use", "ready"]
+    network.announce(*(f"tcp://stranger:{port}" for port in range(1000)))
+    after = network.wait()
+    assert len(after) == MAX_EDGES
+    assert before.items() <= after.items()
+
+
+@pytest.mark.parametrize(("models", "state"), [({}, "does not have tiny"), ({"tiny": "old"}, "has another version of tiny")])
+def test_an_edge_needs_the_models_of_the_device(models: dict[str, str], state: str) -> None:
+    network = Edges(0, (), (A,))
+    network.offered[EDGE] = models
+    network.announce(A)
+    network.load()
+    assert network.wait() == {A: state}
+    assert not network.results(EDGE)
+
+
+def test_a_device_does_not_go_back_and_forth() -> None:
+    """Neither when its first edge returns, nor when two edges name each other. A moved edge is better than none."""
+    network = Edges(0)
+    network.kill(EDGE)
+    network.wait()
+    network.start(EDGE)
+    assert network.wait() == {A: "ready", B: "in use"}
+    network.redirect(EDGE, B)
+    network.wait()
+    network.redirect(OTHER, A)
+    assert network.wait() == {A: "moved", B: "in use"}
+    network.kill(OTHER)
+    assert network.wait() == {A: "in use", B: SILENT}
+    assert network.processes[DEVICE].machine.counters["edge_changes"] == 2
+
+
+def test_every_request_is_answered_once_whatever_fails() -> None:
+    """Random faults during a move. Afterwards the device uses an edge."""
+    for seed in seeds(30):
+        network = Edges(seed, (A, ALSO_A, B))
+        clock, rng = network.clock, network.rng
+        network.load(is_pinned=rng.random() < 0.5)
+        clock.at(clock.now_s + rng.random(), network.redirect, EDGE, B)
+        for _ in range(5):
+            clock.at(clock.now_s + rng.random(), break_something, network)
+        assert "in use" in network.wait(3.6).values(), f"seed {seed}"
+        assert all(len(network.outcomes[number]) == 1 for number, (_, _, device) in network.sent.items() if device.alive), f"seed {seed}"
