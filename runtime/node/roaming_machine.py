@@ -80,12 +80,8 @@ class RoamingDevice(DeviceMachine):
         out = self._reconsider(at_s)
         return out if self._up.reachable(at_s) else [*out, *super()._upstream_lost(at_s)]
 
-    @property
-    def next_tick_at_s(self) -> float:
-        """When a Tick is due; also for the questions to edges."""
-        return min(self._edges.next_tick_at_s, super().next_tick_at_s)
-
     def _on_tick(self, at_s: float) -> list[Instruction]:
+        """The edges need no Ticks of their own: there is one for each heartbeat, and at least one a second."""
         if at_s < self._edges.next_tick_at_s:
             return super()._on_tick(at_s)
         return [*self._edges.tick([self._up.name, *self._former], at_s), *self._reconsider(at_s), *super()._on_tick(at_s)]
