@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -41,6 +42,15 @@ def command(
         str, typer.Option(help="HOST:PORT for the pages /livez, /readyz, /metrics and /status, like 127.0.0.1:9100 [default: none].")
     ] = "",
     certificate: CertificateOption = None,
+    traces: Annotated[
+        str,
+        typer.Option(
+            metavar="URL",
+            help="Device only: receiver of OpenTelemetry traces (OTLP over HTTP), like http://127.0.0.1:4318; needs the extra `otel`"
+            " [default: none].",
+        ),
+    ] = "",
+    max_traces: Annotated[int, typer.Option(min=1, help="Most traces per second: failed requests first, then the slowest.")] = 5,
     upstream: Annotated[
         list[str] | None,
         typer.Option(
@@ -116,12 +126,17 @@ def command(
     Start the cloud first, then the edge with --upstream, then the device.  A node prints one JSON line with its address when it is ready,
     and runs until SIGTERM.  It then finishes the requests that it has accepted, and exits with code 0; a second SIGTERM stops it at once.
     """
+    from drlctl.console.extras import require
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.training.access import TrainingAccess
     from drlctl.serving.node import serve
     from drlctl.system.cluster import node_config
 
+    if traces:
+        if tier is not TierName.device:
+            raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
+        require("otel")
     pages = _pages(http, certificate, keys, insecure) if http else None
     config = node_config(
         load_scenario(scenario, allow_network or ()),
@@ -146,7 +161,12 @@ def command(
         grace_s=grace,
     )
     configure(verbose=verbose)
-    raise typer.Exit(serve(config, pages))
+    if not traces:
+        raise typer.Exit(serve(config, pages))
+    from drlctl.serving.traces import Traces
+
+    with closing(Traces(traces, config.name, max_traces)) as sender:
+        raise typer.Exit(serve(config, pages, sender.add))
 
 
 def _pages(http: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:

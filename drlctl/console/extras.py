@@ -9,6 +9,7 @@ from drlctl.runtime.errors import MissingExtra
 EXTRAS = {
     "train": ("torch", "stable_baselines3"),
     "report": ("matplotlib",),
+    "otel": ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http"),
     "tensorboard": ("tensorboard",),
     "tune": ("optuna",),
     "ray": ("ray",),
@@ -18,7 +19,10 @@ EXTRAS = {
 
 def installed(extra: str) -> bool:
     """Whether all packages of an extra are installed."""
-    return all(find_spec(name) is not None for name in EXTRAS[extra])
+    try:
+        return all(find_spec(name) is not None for name in EXTRAS[extra])
+    except ModuleNotFoundError:  # the parent of a package is missing
+        return False
 
 
 def require(*extras: str) -> None:

@@ -42,6 +42,7 @@ from drlctl.serving.metrics import Metrics
 from drlctl.serving.page.routes import page_routes
 from drlctl.serving.recorder import CANDIDATE_NAME, Recorder
 from drlctl.serving.supervisor import Supervisor
+from drlctl.serving.systemd import notifying
 
 log = logging.getLogger(__name__)
 
@@ -145,6 +146,7 @@ class Daemon:
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})
+            stack.enter_context(notifying(self))
             gc.collect()
             gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
             self._loop(router, poller, parent)

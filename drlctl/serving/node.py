@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,11 +19,12 @@ from drlctl.console.exit_codes import report
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import StatusReport
+from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.node.device_machine import Fallback
 from drlctl.runtime.node.process import NodeConfig, load_node_config, run_node
 from drlctl.runtime.node.provision import first_model
 from drlctl.serving.fallback import queue_price_fallback
+from drlctl.serving.systemd import is_supervised, notifying
 
 if TYPE_CHECKING:
     from drlctl.serving.http_status import PagesConfig
@@ -35,7 +37,7 @@ class NodeHealth:
     """What a node's status pages tell.  The node gives its status, and the pages read the latest one in their own thread."""
 
     def __init__(self) -> None:
-        from drlctl.serving.node_metrics import NodeMetrics  # only nodes with pages need it
+        from drlctl.serving.node_metrics import NodeMetrics  # only nodes with pages or a watchdog need it
 
         self._latest: StatusReport | None = None
         self._updated_at_s = 0.0
@@ -63,17 +65,19 @@ class NodeHealth:
         return self._metrics.exposition()
 
 
-def serve(config: NodeConfig, pages: PagesConfig | None = None) -> int:
+def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Callable[[Outcome], None] | None = None) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a cost model, otherwise device-only.
 
-    `pages`: its status pages; None for none.
+    `pages`: its status pages; None for none.  `on_outcome` as in Node.
     """
     fallback = _fallback(config)
-    if pages is None:
-        return run_node(config, fallback)
+    if pages is None and not is_supervised():
+        return run_node(config, fallback, on_outcome=on_outcome)
     health = NodeHealth()
-    with contextlib.closing(pages.serve(health)) as http:
-        return run_node(config, fallback, health.update, http.address)
+    with contextlib.ExitStack() as stack:
+        http = stack.enter_context(contextlib.closing(pages.serve(health))).address if pages is not None else ""
+        stack.enter_context(notifying(health))
+        return run_node(config, fallback, health.update, http, on_outcome)
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

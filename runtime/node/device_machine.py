@@ -633,7 +633,7 @@ class DeviceMachine(NodeMachine):
     # ------------------------------------------------------------ sending
 
     def _to_client(self, peer: bytes, outcome: Outcome, output: tuple[np.ndarray, ...] = ()) -> Send:
-        return Send(target="down", peer=peer, frames=to_frames(outcome, output))
+        return Send(target="down", peer=peer, frames=to_frames(outcome, output), outcome=outcome)
 
     def _to_controller(self, observation: Observation, controller: bytes) -> Send:
         return Send(target="controller", peer=controller, frames=to_frames(observation), request_id=observation.request_id)

@@ -38,7 +38,7 @@ from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
-from drlctl.runtime.messages import TIERS, Refused, StatusReport, Tier
+from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport, Tier
 from drlctl.runtime.messages.common import NotNegative
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.compute_worker import ComputeWorker, DelayLine
@@ -281,10 +281,14 @@ class Node:
     """Performs the instructions of a state machine, and passes events to it. Leaving the `with` block closes all threads and sockets."""
 
     def __init__(
-        self, config: NodeConfig, fallback: Fallback | None = None, on_status: Callable[[StatusReport], None] | None = None
+        self,
+        config: NodeConfig,
+        fallback: Fallback | None = None,
+        on_status: Callable[[StatusReport], None] | None = None,
+        on_outcome: Callable[[Outcome], None] | None = None,
     ) -> None:
-        """`on_status` gets the node's status once a second, and when it stops. It must be quick."""
-        self._on_status = on_status
+        """`on_status` gets the status once a second, and when it stops; `on_outcome` each outcome, once sent. Both must be quick."""
+        self._on_status, self._on_outcome = on_status, on_outcome
         tier = config.topology.tier(config.tier)
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(config.keys, config.insecure))
@@ -537,6 +541,8 @@ class Node:
         sent = False
         if send.target == "down":
             sent = self._router.send(send.peer, send.frames)
+            if self._on_outcome is not None and send.outcome is not None:
+                self._on_outcome(send.outcome)
         elif send.target == "up":
             sent = send.peer in self._above and self._above[send.peer].send(send.frames)
         elif send.target == "neighbour":
@@ -622,13 +628,17 @@ def stopping_on_signals(node: Node) -> Iterator[None]:
 
 
 def run_node(
-    config: NodeConfig, fallback: Fallback | None = None, on_status: Callable[[StatusReport], None] | None = None, http: str = ""
+    config: NodeConfig,
+    fallback: Fallback | None = None,
+    on_status: Callable[[StatusReport], None] | None = None,
+    http: str = "",
+    on_outcome: Callable[[Outcome], None] | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
-    `on_status` as in Node. `http`: address of its status pages, which the ready line tells.
+    `on_status` and `on_outcome` as in Node. `http`: address of its status pages, which the ready line tells.
     """
-    with Node(config, fallback, on_status) as node, stopping_on_signals(node):
+    with Node(config, fallback, on_status, on_outcome) as node, stopping_on_signals(node):
         ready = {
             "ready": True,
             "name": config.name,

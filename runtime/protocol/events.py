@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Message, NotHereReason
+from drlctl.runtime.messages import Message, NotHereReason, Outcome
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import Frame
 
@@ -253,6 +253,8 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
 
     Messages that still wait for their release are dropped when the client of their request starts an episode.
     """
+    outcome: Outcome | None = None
+    """The message in the frames, if it is a device's answer to its client."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):

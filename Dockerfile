@@ -1,0 +1,25 @@
+# drlctl for nodes and the controller, without torch:  docker build -t drlctl .
+# With extras, such as training:                       docker build -t drlctl-train --build-arg EXTRAS=train .
+ARG BASE=docker.io/library/python:3.12-slim
+
+FROM ${BASE} AS build
+ARG EXTRAS=""
+# The build of torch for processors; that of PyPI brings gigabytes of CUDA.
+ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
+ENV PIP_NO_CACHE_DIR=1
+COPY constraints.txt /src/
+RUN python3 -m venv /opt/drlctl \
+    && case "$EXTRAS" in *train*) /opt/drlctl/bin/pip install -c /src/constraints.txt --no-deps --index-url "$TORCH_INDEX" torch ;; esac
+COPY . /src
+RUN /opt/drlctl/bin/pip install -c /src/constraints.txt "/src${EXTRAS:+[$EXTRAS]}"
+
+FROM ${BASE}
+# A new volume gets the owner of the folder on which it is mounted.
+RUN useradd --uid 10001 --create-home --home-dir /var/lib/drlctl drlctl \
+    && install -d -o drlctl /shared /keys /keys/trainer /keys/client /keys/device /keys/edge /keys/cloud /keys/controller
+COPY --from=build /opt/drlctl /opt/drlctl
+ENV PATH=/opt/drlctl/bin:$PATH DRLCTL_KEYS=/keys
+USER 10001
+WORKDIR /var/lib/drlctl
+ENTRYPOINT ["drlctl"]
+CMD ["--help"]

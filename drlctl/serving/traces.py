@@ -1,0 +1,181 @@
+"""OpenTelemetry traces of a device's requests, with spans for device, edge and cloud.  Needs the extra `otel`.
+
+An outcome has the durations on all tiers, so the device makes the whole trace after it has answered, in a thread of its own.
+Durations are measured.  Start times are not: steps follow each other without gaps, and each direction of a link gets half of its time.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable
+from importlib.metadata import version
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from opentelemetry.context import Context
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import TIERS, Breakdown, Outcome, Tier
+
+PERIOD_S = 1.0
+MAX_WAITING = 20_000
+"""Most outcomes of one period from which traces are chosen."""
+EXPORT_TIMEOUT_S = 2.0
+"""Longest wait for the receiver.  It is short, because a node that stops waits for its last export."""
+LOG_PERIOD_S = 60.0
+"""Least time between two lines of the exporter in the log.  It complains each second while the receiver is down."""
+LINKS = ("uplink", "wan")
+
+
+class Step(NamedTuple):
+    """A span without its start time."""
+
+    name: str
+    tier: Tier
+    duration_s: float
+    kind: SpanKind = SpanKind.INTERNAL
+    parts: tuple[Step, ...] = ()
+
+
+class Ended(NamedTuple):
+    """An outcome, and the time of day at which it was sent."""
+
+    outcome: Outcome
+    at_ns: int
+
+
+def steps_of(times: Breakdown, index: int = 0) -> Step:
+    """The span of a request on the tier with this index.  It contains those of the tiers above.  Steps that took no time are left out."""
+    tier = TIERS[index]
+    on_device = tier == "device"
+    durations_s = {
+        "client": times.client_s if on_device else 0.0,
+        "inspect": times.reuse_s[index],
+        "preprocess": times.preprocess_s if on_device else 0.0,
+        "decision": times.decision_s if on_device else 0.0,
+        "handover": times.handover_s if tier == "edge" else 0.0,
+        "load": times.load_s[index],
+        "queue": times.queue_s[index],
+        "compute": times.compute_s[index],
+        "codec": times.codec_s[index],
+        "serialise": times.serialise_s[index],
+    }
+    parts = [Step(name, tier, duration_s) for name, duration_s in durations_s.items()]
+    if index < len(LINKS):
+        above = steps_of(times, index + 1)
+        waited_s = max(0.0, times.transfer_s[index]) + above.duration_s
+        parts.append(Step(LINKS[index], tier, waited_s, SpanKind.CLIENT, (above,) if above.parts else ()))
+    if on_device:
+        parts.append(Step("postprocess", tier, times.postprocess_s))
+    taken = tuple(part for part in parts if part.duration_s > 0)
+    return Step(tier, tier, sum(part.duration_s for part in taken), SpanKind.SERVER, taken)
+
+
+def worst(ended: Iterable[Ended], number: int) -> list[Ended]:
+    """At most `number` requests: failed ones first, then the slowest."""
+    return heapq.nlargest(number, ended, key=lambda one: (one.outcome.status != "ok", one.outcome.latency_s))
+
+
+def endpoint_of(url: str) -> str:
+    """The URL with the standard path for traces, if it has no path.  Raises InvalidConfig."""
+    expected = f"--traces must be the URL of a receiver of OTLP over HTTP, like http://127.0.0.1:4318, got {url!r}"
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
+    except ValueError as exc:
+        raise InvalidConfig(expected) from exc
+    if not is_valid:
+        raise InvalidConfig(expected)
+    return url if parts.path.strip("/") else parts._replace(path="/v1/traces").geturl()
+
+
+class Traces:
+    """Sends traces until it is closed.  If the receiver is slow or down, traces are dropped."""
+
+    def __init__(self, url: str, device: str, max_per_s: int) -> None:
+        """`device`: the name of the node.  Raises InvalidConfig for an invalid URL."""
+        self._device, self._max_per_s = device, max_per_s
+        self._log_at_s = 0.0
+        exporter = OTLPSpanExporter(endpoint_of(url), timeout=EXPORT_TIMEOUT_S)
+        logging.getLogger(OTLPSpanExporter.__module__).addFilter(self._may_log)
+        self._processor = BatchSpanProcessor(exporter, schedule_delay_millis=PERIOD_S * 1e3)
+        self._tracers = {tier: self._tracer(tier) for tier in TIERS}
+        self._waiting: deque[Ended] = deque(maxlen=MAX_WAITING)
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="traces", daemon=True)
+        self._thread.start()
+
+    def add(self, outcome: Outcome) -> None:
+        """A request has just ended.  Never waits."""
+        self._waiting.append(Ended(outcome, time.time_ns()))
+
+    def close(self) -> None:
+        """Send the last traces, and stop."""
+        self._closed.set()
+        self._thread.join()
+        self._processor.shutdown()  # type: ignore[no-untyped-call]
+        logging.getLogger(OTLPSpanExporter.__module__).removeFilter(self._may_log)
+
+    def _may_log(self, _record: logging.LogRecord) -> bool:
+        if time.monotonic() < self._log_at_s:
+            return False
+        self._log_at_s = time.monotonic() + LOG_PERIOD_S
+        return True
+
+    def _tracer(self, tier: Tier) -> Tracer:
+        provider = TracerProvider(resource=Resource.create({"service.name": f"drlctl-{tier}"}), shutdown_on_exit=False)
+        provider.add_span_processor(self._processor)
+        return provider.get_tracer("drlctl", version("drlctl"))
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._closed.wait(PERIOD_S)
+            for outcome, at_ns in worst([self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s):
+                root = steps_of(outcome.breakdown)
+                if root.duration_s * 1e9 < at_ns:  # clients and nodes above can claim any duration, but no span starts before 1970
+                    self._record(root, at_ns - _ns(root), Context(), outcome)
+
+    def _record(self, step: Step, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:
+        """Record a span, with its parts in the middle of it.  `outcome`: only for the root."""
+        span = self._tracers[step.tier].start_span(step.name, parent, step.kind, start_time=start_ns)
+        if outcome is not None:
+            span.set_attributes({"drlctl.device": self._device, **_attributes(outcome)})
+            if outcome.status != "ok":
+                span.set_status(StatusCode.ERROR, outcome.message)
+        at_ns = start_ns + (_ns(step) - sum(map(_ns, step.parts))) // 2
+        for part in step.parts:
+            self._record(part, at_ns, set_span_in_context(span))
+            at_ns += _ns(part)
+        span.end(start_ns + _ns(step))
+
+
+def _ns(step: Step) -> int:
+    return int(step.duration_s * 1e9)
+
+
+def _attributes(outcome: Outcome) -> dict[str, str | float]:
+    """What a trace tells about its request.  Neither the input nor the answer is among it."""
+    decision = outcome.decision
+    values: dict[str, str | float | None] = {
+        "request_id": outcome.request_id,
+        "status": outcome.status,
+        "deadline_s": outcome.deadline_s,
+        "model": decision.model if decision else None,
+        "decision": decision.label() if decision else None,
+        "decided_by": outcome.decided_by,
+        "exit": outcome.exit,
+        "reused": outcome.reused,
+        "tenant": outcome.tenant or None,
+        "uplink_bytes": outcome.link_bytes[0],
+    }
+    return {f"drlctl.{name}": value for name, value in values.items() if value is not None}

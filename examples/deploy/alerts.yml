@@ -1,0 +1,39 @@
+# Alerts for Prometheus to start with.
+groups:
+  - name: drlctl
+    rules:
+      - alert: PolicyDecidesTooFewRequests
+        expr: sum(rate(drlctl_decisions_total{by!="controller"}[5m])) / sum(rate(drlctl_decisions_total[5m])) > 0.1
+        for: 5m
+        annotations:
+          summary: The learned policy did not decide {{ $value | humanizePercentage }} of the requests
+      - alert: BundleRefused
+        expr: increase(drlctl_bundle_reloads_total{result="refused"}[15m]) > 0
+        annotations:
+          summary: The controller refused a new bundle, and still uses the old one; /status has the error
+      - alert: RequestsFail
+        expr: >
+          sum by (instance) (rate(drlctl_node_requests_total{result!="ok"}[5m]))
+          / sum by (instance) (rate(drlctl_node_requests_total[5m])) > 0.05
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} did not answer {{ $value | humanizePercentage }} of its requests by their deadline"
+      - alert: NodeAboveLost
+        expr: drlctl_node_upstream_up == 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} does not reach the node above it"
+      - alert: ProcessDown
+        expr: up{job="drlctl"} == 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus"
+      - alert: ProcessKeepsRestarting
+        expr: changes(process_start_time_seconds{job="drlctl"}[15m]) > 3
+        annotations:
+          summary: "{{ $labels.instance }} started {{ $value }} times in 15 minutes"
+      - alert: DriftLasts
+        expr: drlctl_drifting_devices > 0
+        for: 15m
+        annotations:
+          summary: The policy does not fit the machines or links of {{ $value }} devices; measure and train again

@@ -1,0 +1,73 @@
+"""Tests of the notifications for systemd, with a socket in its place."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from drlctl.serving.systemd import _watchdog_period_s, notifying
+from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
+
+
+@pytest.fixture
+def systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+    """The socket that gets the notifications of this process and its children."""
+    name = uuid.uuid4().hex
+    for variable, value in {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": "20000"}.items():
+        monkeypatch.setenv(variable, value)
+        monkeypatch.setitem(ENVIRONMENT, variable, value)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(f"\0{name}")
+        listener.settimeout(START_LIMIT_S)
+        yield listener
+
+
+def test_notifications_follow_the_health(systemd: socket.socket) -> None:
+    """Nothing before the process is ready, and nothing while its loop hangs."""
+    answers = iter([True, False, False, True])
+    health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(answers, False)))
+    with notifying(health):
+        until(lambda: health.ready.call_count > 2)
+    assert systemd.recv(64) == b"STOPPING=1"
+    health.ready.return_value = True
+    with notifying(health):
+        until(lambda: health.live.call_count > 6)
+    assert [systemd.recv(64) for _ in range(4)] == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1", b"STOPPING=1"]
+
+
+@pytest.mark.parametrize(("variable", "value"), [("WATCHDOG_USEC", "0"), ("WATCHDOG_USEC", "soon"), ("WATCHDOG_PID", "0")])
+def test_invalid_watchdogs_and_those_of_others_are_ignored(
+    systemd: socket.socket, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+) -> None:
+    assert _watchdog_period_s() == 0.01
+    monkeypatch.setenv(variable, value)
+    assert _watchdog_period_s() is None
+
+
+def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", "/no/such/socket")
+    health = Mock()
+    with notifying(health):
+        until(lambda: health.ready.call_count > 2)
+    assert caplog.text.count("cannot notify systemd") == 1
+
+
+@pytest.mark.parametrize("command", ["node", "serve"])
+def test_processes_notify_without_status_pages(command: str, systemd: socket.socket, bundle_path: Path, digits_model: Path) -> None:
+    options = ["--tier", "edge"] if command == "node" else [str(bundle_path), "--http", ""]
+    with contextlib.ExitStack() as stack:
+        process = stack.enter_context(subprocess.Popen([sys.executable, "-m", "drlctl", command, *options], env=ENVIRONMENT))
+        stack.callback(process.kill)
+        assert [systemd.recv(64), systemd.recv(64)] == [b"READY=1", b"WATCHDOG=1"]
+        process.terminate()
+        assert process.wait(START_LIMIT_S) == 0
