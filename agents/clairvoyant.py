@@ -13,6 +13,7 @@ import copy
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.catalogue import catalogued
@@ -34,7 +35,7 @@ _BLOCK = 128
 """Number of episodes that are simulated at once."""
 
 
-def clairvoyant_costs(
+def clairvoyant_actions(
     scenario: Scenario,
     profile: Profile,
     seeds: Sequence[int],
@@ -42,9 +43,10 @@ def clairvoyant_costs(
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
     num_later: int = NUM_LATER,
-) -> FloatArray:
-    """Mean cost per request of each episode, [seeds], comparable with `HeldOut.costs` of the same seeds.
+) -> NDArray[np.int64]:
+    """Its choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
 
+    It does not know which answers will be wrong, only how likely that is.
     `scenario` should have tuned `queue_factors` (agents/queue_factors.py).  Raises InvalidConfig for a scenario that only the event-driven
     simulator models, or with a training job.
     """
@@ -53,16 +55,16 @@ def clairvoyant_costs(
     cost_model = catalogued(scenario, profile, split, decisions)
     setup, rule = Setup(scenario, profile, cost_model, split, expected_error=True), QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
-    return np.concatenate([_block_costs(setup, rule, block, num_later) for block in blocks])
+    return np.concatenate([_block_actions(setup, rule, block, num_later) for block in blocks])
 
 
-def _block_costs(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> FloatArray:
+def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
     """Every episode runs in several environments, episode * C + c, which are equal except in rollouts: there the C-th best is tried."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
     pool = Pool(setup, seeds)
     running = RunningEpisodes(pool, episode, episode)
-    batch, total = EpisodeBatch(setup, len(episode)), np.zeros(len(episode))
+    batch, chosen = EpisodeBatch(setup, len(episode)), []
     table = batch.requests.table
     shared = {id(each): each for each in (setup, pool, running, pool.background, *pool.paces.values(), table)}
     batch.start(running)
@@ -76,10 +78,9 @@ def _block_costs(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later
         costs = np.where(allowed, _rollout(copy.deepcopy(batch, dict(shared)), rule, tried, num_later), np.inf)
         table[:, used] = before
         best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
-        ended = batch.decide(tried[np.arange(len(seeds)) * num_tried + best][episode])
-        total += np.bincount(ended.env, ended.cost, len(total))
-    means: FloatArray = total[::num_tried] / batch.num_requests
-    return means
+        chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
+        batch.decide(chosen[-1][episode])
+    return np.stack(chosen, axis=1)
 
 
 def _end(batch: EpisodeBatch, num_later: int) -> int:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from drlctl.agents.evaluation import HeldOut, choose_always
+from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.policy import BatchPolicy
@@ -37,7 +37,7 @@ def fixed_costs(held_out: HeldOut) -> FloatArray:
 
     The row with the least mean is the best fixed decision in hindsight, which no policy can know in advance.
     """
-    return np.array([held_out.costs(choose_always(action)) for action in range(held_out.cost_model.num_decisions)])
+    return np.array([held_out.costs_of(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
 
 
 def queue_price_tuned(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:

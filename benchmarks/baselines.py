@@ -1,74 +1,102 @@
-"""Cost of every baseline in simulation, and the clairvoyant bound.
+"""The tables of docs/concepts/results.md: all policies in all scenarios, simulated with the shipped profiles.
 
-    python -m benchmarks.baselines [SCENARIO...]     # default: congested cellular calm
+    python -m benchmarks.baselines [SCENARIO...]
 
-All policies run the same episodes, with pictures of the test split and the shipped profile.  Constants are tuned on other episodes.
-Bandits need the event-driven simulator, which is slower, so they run only the first episodes.  `saving` is relative to greedy on the
-same episodes.
+For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO.  Trainings that are there already are continued.
+Then all policies run the same episodes, with pictures of the test split.  Constants are tuned and networks are chosen on other episodes.
+It prints Markdown, and writes CSV and LaTeX: into OUT with differences to the tuned queue price, into OUT/regret with those to the bound.
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
-import numpy as np
-
-from drlctl.agents.clairvoyant import clairvoyant_costs
-from drlctl.agents.evaluation import FIRST_SEED, HeldOut
+from drlctl.agents.bundle import load_bundle
+from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.policy import LearningPolicy, Policy
+from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.tuned import TUNED, fixed_costs
-from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import resolve
-from drlctl.envs.objective import OutcomeQuantities, price
-from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.rollout import run_episode
-from drlctl.runtime.profiling.profile import Profile
+from drlctl.experiments.evaluate import for_evaluation
+from drlctl.experiments.simulated import FIRST_SEED, SPLIT, Outcomes, SimulatedPolicy, SimulatedSummary, simulate, summarise_simulated
+from drlctl.experiments.simulated_table import write_simulated
+from drlctl.runtime.progress import Progress
+from drlctl.workflows.policy_training import Training, train_seeds
+from drlctl.workflows.simulation import CLAIRVOYANT, SimulatedPart, simulate_part
+from drlctl.workflows.spread import Part
 
-NUM_EPISODES, NUM_OF_BANDITS = 100, 16
-SPLIT = "test"
-
-
-def main(names: list[str]) -> None:
-    for name in names or ["congested", "cellular", "calm"]:
-        scenario, profile = resolve(name, None)
-        scenario = with_queue_factors(scenario, profile)
-        print(f"{name}: {NUM_EPISODES} episodes of {scenario.workload.num_requests} requests, queue factors {scenario.queue_factors}")
-        greedy: np.ndarray | None = None
-        for policy, costs in costs_of_all(scenario, profile):
-            greedy = costs if greedy is None else greedy
-            saving = 1 - costs.mean() / greedy[: len(costs)].mean()
-            error = costs.std(ddof=1) / len(costs) ** 0.5
-            print(f"  {policy:24} cost {costs.mean():.4f} +- {error:.4f}   saving {saving:7.1%}", flush=True)
+SCENARIOS = ("calm", "congested", "cellular", "grocery", "grocery-private")
+RULE = "queue-price-tuned"
 
 
-def costs_of_all(scenario: Scenario, profile: Profile):  # type: ignore[no-untyped-def]
-    """Yield the name of each policy and its mean cost per request in each episode, greedy first."""
-    catalogue, everything = catalogued(scenario, profile), build_cost_model(profile, scenario)
-    policies: dict[str, Policy] = {"greedy": HEURISTICS["greedy"](everything, catalogue)}
-    policies |= {name: make(everything, catalogue) for name, make in HEURISTICS.items() if name != "greedy"}
-    policies |= {name: make(scenario, profile, catalogue) for name, make in TUNED.items()}
-    bandits = {name: policy for name, policy in policies.items() if isinstance(policy, LearningPolicy)}
-    used = dict.fromkeys(decision for name in policies.keys() - bandits.keys() for decision in policies[name].decisions)  # type: ignore[attr-defined]
-    held_out = HeldOut(scenario, profile, tuple(used), NUM_EPISODES, split=SPLIT)
-    for name in [name for name in policies if name not in bandits]:
-        yield name, held_out.costs_of(policies[name])  # type: ignore[arg-type]
-    fixed = fixed_costs(HeldOut(scenario, profile, catalogue.decisions, NUM_EPISODES, split=SPLIT))
-    yield "best fixed in hindsight", fixed[fixed.mean(axis=1).argmin()]
-    seeds = range(FIRST_SEED, FIRST_SEED + NUM_EPISODES)
-    yield "clairvoyant", clairvoyant_costs(scenario, profile, seeds, decisions=catalogue.decisions, split=SPLIT)
-    for name, policy in bandits.items():
-        yield name, np.array([event_driven_cost(scenario, profile, policy, seed) for seed in seeds[:NUM_OF_BANDITS]])
+def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[SimulatedSummary, SimulatedSummary]:
+    """Train and simulate in one scenario.  Returns the comparisons with RULE and with the bound."""
+    scenario, profile = resolve(name, None)
+    scenario = with_queue_factors(scenario, profile)
+    trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
+    note(f"{scenario.name}: {sum(one.is_rule for one in trained)} of {num_trainings} bundles are the rule")
+    part = SimulatedPart(
+        scenario=for_evaluation(scenario),
+        profile=profile,
+        bundles={one.bundle: load_bundle(Path(one.bundle)) for one in trained},
+        names=(CLAIRVOYANT, *HEURISTICS, *TUNED),
+        first_seed=seeds[0],
+        num_episodes=len(seeds),
+    )
+    found = simulate_part(Part(name, part), progress) | {"best fixed in hindsight": [best_in_hindsight(part, seeds)]}
+    return summarise_simulated(part.scenario, seeds, found, RULE), summarise_simulated(part.scenario, seeds, found, CLAIRVOYANT)
 
 
-def event_driven_cost(scenario: Scenario, profile: Profile, policy: Policy, seed: int) -> float:
-    """Mean cost per request of one episode in the event-driven simulator."""
-    outcomes = run_episode(EventSystem(scenario, profile, split=SPLIT), policy, seed).outcomes
-    return float(np.mean([price(scenario.objective, OutcomeQuantities(outcome)) for outcome in outcomes]))
+def best_in_hindsight(part: SimulatedPart, seeds: range) -> Outcomes:
+    """The outcomes of the fixed decision with the least expected cost on these very episodes."""
+    held_out = HeldOut(part.scenario, part.profile, None, len(seeds), split=SPLIT, first_seed=seeds[0])
+    best = Static("fixed", held_out.cost_model.decisions[int(fixed_costs(held_out).mean(axis=1).argmin())])
+    return simulate(part.scenario, part.profile, best, seeds, best)
+
+
+def markdown(summaries: Sequence[SimulatedSummary], cell: Callable[[SimulatedPolicy], str]) -> str:
+    """A row for each policy, in the order of the mean of their costs over the reference's, and a column for each scenario."""
+    ratios: dict[str, list[float]] = {}
+    for one in summaries:
+        for name, policy in one.policies.items():
+            ratios.setdefault(name, []).append(policy.cost.mean / one.policies[one.reference].cost.mean)
+    rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
+    for name in sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name])):
+        rows.append([name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def _cost(policy: SimulatedPolicy) -> str:
+    return f"{policy.cost.mean:.3f} [{policy.cost.low:.3f}, {policy.cost.high:.3f}]"
+
+
+def _percent(policy: SimulatedPolicy) -> str:
+    if policy.difference is None or (share := policy.difference.relative) is None:
+        return ""
+    return f"{100 * share.mean:+z.1f} [{100 * share.low:z.1f}, {100 * share.high:z.1f}]"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("scenarios", nargs="*", default=SCENARIOS)
+    parser.add_argument("--seeds", type=int, default=5, help="number of trainings in each scenario")
+    parser.add_argument("--episodes", type=int, default=200)
+    parser.add_argument("--out", type=Path, default=Path("runs/baselines"))
+    given = parser.parse_args()
+    seeds = range(FIRST_SEED, FIRST_SEED + given.episodes)
+    with ProgressLine() as progress:
+        to_rule, to_bound = zip(*(compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios), strict=True)
+    write_simulated(given.out, to_rule)
+    write_simulated(given.out / "regret", to_bound)
+    print(f"SIMULATED: {given.episodes} episodes, {given.seeds} trainings, 95 % intervals")
+    print(f"\nMean cost of a request\n\n{markdown(to_rule, _cost)}")
+    print(f"\nCost compared with {RULE}, %\n\n{markdown(to_rule, _percent)}")
+    print(f"\nRegret: cost above the clairvoyant bound, %\n\n{markdown(to_bound, _percent)}")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()

@@ -8,14 +8,17 @@ mean cost by 1 or 2 %.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 import msgspec
 import numpy as np
 
+from drlctl.agents.clairvoyant import clairvoyant_actions
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy
+from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.envs.objective import JobProgress, Objective, OutcomeQuantities, Quantities, job_price, price
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_vectorised
@@ -23,6 +26,7 @@ from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.experiments.difference import Difference
 from drlctl.experiments.rollout import EvaluatedPolicy, run_episode
 from drlctl.experiments.stats import Estimate, mean_interval, saving_interval
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 logger = logging.getLogger(__name__)
@@ -34,6 +38,7 @@ FIRST_SEED = 700_000
 NUM_TOGETHER = 256
 """Episodes that the vectorised simulator runs at the same time."""
 QUANTITIES = ("latency_s", "miss", "error", "energy_joules", "uplink_bytes")
+_Choose = Callable[[RawState], np.ndarray]
 
 
 class Outcomes:
@@ -102,15 +107,37 @@ def simulate(scenario: Scenario, profile: Profile, policy: EvaluatedPolicy, seed
     return outcomes
 
 
+def simulate_clairvoyant(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], seeds: Sequence[int]) -> Outcomes:
+    """The same for the clairvoyant bound over `decisions`.  Raises what `clairvoyant_actions` raises."""
+    tuned = with_queue_factors(scenario, profile, decisions)
+
+    def begin(some: Sequence[int]) -> _Choose:
+        actions = iter(clairvoyant_actions(tuned, profile, some, decisions=decisions, split=SPLIT).T)
+        return lambda _: next(actions)
+
+    return _run_blocks(scenario, profile, decisions, begin, seeds)
+
+
 def _run_together(scenario: Scenario, profile: Profile, batch: BatchPolicy, seeds: Sequence[int]) -> Outcomes:
+    def begin(some: Sequence[int]) -> _Choose:
+        batch.reset(some[0])
+        return batch.choose
+
+    return _run_blocks(scenario, profile, batch.decisions, begin, seeds)
+
+
+def _run_blocks(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], begin: Callable[[Sequence[int]], _Choose], seeds: Sequence[int]
+) -> Outcomes:
+    """`begin` gets the seeds of episodes that run together, and returns what decides them."""
     outcomes = Outcomes(len(seeds), scenario.workload.num_requests, together=True)
     for first in range(0, len(seeds), NUM_TOGETHER):
         some = seeds[first : first + NUM_TOGETHER]
-        sim = VectorSim(scenario, profile, len(some), split=SPLIT, decisions=batch.decisions, pool_size=len(some))
-        batch.reset(some[0])
+        choose = begin(some)
+        sim = VectorSim(scenario, profile, len(some), split=SPLIT, decisions=decisions, pool_size=len(some))
         raw = sim.reset(some)
         for _ in range(sim.num_requests):
-            step = sim.step(batch.choose(raw))
+            step = sim.step(choose(raw))
             assert step.ended.quantities is not None
             outcomes.add(first + step.ended.env, step.ended.request, scenario.objective, step.ended.quantities)
             raw = step.raw

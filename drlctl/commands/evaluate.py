@@ -66,8 +66,8 @@ def command(
     reference: Annotated[
         str | None,
         typer.Option(
-            help="Policy with which the others are compared [default: `learned`, or without it the first --policy;"
-            " with --simulated queue-price-tuned].",
+            help="Policy with which the others are compared; with --simulated also `clairvoyant`, the bound that knows the future"
+            " [default: `learned`, or without it the first --policy; with --simulated queue-price-tuned].",
             autocompletion=complete_policy,
         ),
     ] = None,

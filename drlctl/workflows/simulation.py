@@ -18,7 +18,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import not_modelled
 from drlctl.experiments.evaluate import for_evaluation
 from drlctl.experiments.rollout import EvaluatedPolicy
-from drlctl.experiments.simulated import FIRST_SEED, Outcomes, SimulatedSummary, join, simulate, summarise_simulated
+from drlctl.experiments.simulated import FIRST_SEED, Outcomes, SimulatedSummary, join, simulate, simulate_clairvoyant, summarise_simulated
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
@@ -29,6 +29,8 @@ from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy")
 """The best rules, with which the others are compared."""
+CLAIRVOYANT = "clairvoyant"
+"""Name of the bound (agents/clairvoyant.py).  As the reference, it makes the differences regrets."""
 EPISODES_PER_PART = 50
 """Number of episodes that a worker of a Ray cluster simulates together."""
 
@@ -62,14 +64,16 @@ def evaluate_simulated(
 
     Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
     default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.
-    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here.
+    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidConfig for CLAIRVOYANT in a
+    scenario that has no bound.
     """
     evaluated = for_evaluation(scenario)
+    names = names or default_simulated_names(evaluated)
     whole = SimulatedPart(
         scenario=evaluated,
         profile=profile,
         bundles={str(path): load_bundle(path) for path in bundles},
-        names=tuple(names or default_simulated_names(evaluated)),
+        names=(*names, CLAIRVOYANT) if reference == CLAIRVOYANT else tuple(names),
         first_seed=first_seed,
         num_episodes=num_episodes,
     )
@@ -98,6 +102,10 @@ def simulate_part(part: Part, progress: Progress) -> dict[str, list[Outcomes]]:
     seeds = range(one.first_seed, one.first_seed + one.num_episodes)
     policies, fallback = _policies(one), QueuePrice(build_cost_model(one.profile, one.scenario))
     found: dict[str, list[Outcomes]] = {}
+    if CLAIRVOYANT in one.names:
+        progress(f"simulating {CLAIRVOYANT}", 0.0)
+        decisions = candidates(fallback.cost_model, list(one.bundles.values())).decisions
+        found[CLAIRVOYANT] = [simulate_clairvoyant(one.scenario, one.profile, decisions, seeds)]
     for index, (name, trainings) in enumerate(policies.items()):
         progress(f"simulating {name}", index / len(policies))
         found[name] = [simulate(one.scenario, one.profile, policy, seeds, fallback) for policy in trainings]
@@ -117,8 +125,8 @@ def _policies(part: SimulatedPart) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario, profile, bundles, names = part.scenario, part.profile, part.bundles, part.names
     own = import_policies(names)
-    known = [*HEURISTICS, *own, *TUNED, *([LEARNED] if bundles else [])]
-    heuristics, decisions = policies_without_rules(names, scenario, known) - {LEARNED}, build_cost_model(profile, scenario)
+    known = [*HEURISTICS, *own, *TUNED, CLAIRVOYANT, *([LEARNED] if bundles else [])]
+    heuristics, decisions = policies_without_rules(names, scenario, known) - {LEARNED, CLAIRVOYANT}, build_cost_model(profile, scenario)
     made = make_policies(heuristics, own, scenario, profile, decisions, candidates(decisions, list(bundles.values())))
     plain = [name for name in names if name.partition(", ")[0] in made]
     policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(plain, made, scenario).items()}

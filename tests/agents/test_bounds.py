@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.clairvoyant import clairvoyant_costs
+from drlctl.agents.clairvoyant import clairvoyant_actions
 from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuned import best_fixed, fixed_costs
@@ -27,7 +27,8 @@ def test_a_single_request_gets_its_best_decision() -> None:
     scenario, profile = _short(1)
     few = catalogued(scenario, profile).decisions[::3]
     held_out = HeldOut(scenario, profile, few, 6)
-    bound = clairvoyant_costs(scenario, profile, range(900_000, 900_006), decisions=few)
+    actions = clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few)
+    bound = held_out.costs(lambda _: actions[:, 0])
     np.testing.assert_allclose(bound, fixed_costs(held_out).min(axis=0))
 
 
@@ -35,7 +36,8 @@ def test_the_bound_is_below_the_rule_that_it_improves() -> None:
     """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
     scenario, profile = _short(60)
     held_out = HeldOut(scenario, profile, None, 6)
-    bound = clairvoyant_costs(scenario, profile, range(900_000, 900_006), num_later=10)
+    actions = iter(clairvoyant_actions(scenario, profile, range(900_000, 900_006), num_later=10).T)
+    bound = held_out.costs(lambda _: next(actions))
     assert bound.mean() < 0.95 * held_out.costs_of(QueuePrice(held_out.cost_model)).mean()
 
 
@@ -51,4 +53,4 @@ def test_the_bound_needs_the_vectorised_simulator() -> None:
     """A scenario with a training job is refused."""
     _, profile = resolve("congested", None)
     with pytest.raises(InvalidConfig, match="training job"):
-        clairvoyant_costs(load_scenario("train-and-serve"), profile, [1])
+        clairvoyant_actions(load_scenario("train-and-serve"), profile, [1])

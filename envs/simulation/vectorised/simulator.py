@@ -71,6 +71,7 @@ class VectorSim:
         self.num_envs, self._pool_size = num_envs, max(pool_size, num_envs)
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
+        self._drawn: list[int] = []
 
     @property
     def decisions(self) -> tuple[Decision, ...]:
@@ -92,7 +93,8 @@ class VectorSim:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         more = self._rng.integers(2**32, size=self._pool_size - self.num_envs)
-        self._pool = Pool(self._setup, [*first, *more.tolist()])
+        if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
+            self._pool, self._drawn = Pool(self._setup, [*first, *more.tolist()]), first
         own, self._tau = np.arange(self.num_envs), tau
         self._batch.start(RunningEpisodes(self._pool, own, own), tau)
         return self._batch.observe()

@@ -63,6 +63,17 @@ def test_parts_on_a_cluster_give_the_same(monkeypatch: pytest.MonkeyPatch) -> No
     assert evaluate("auto") == whole
 
 
+def test_differences_to_the_clairvoyant_are_regrets() -> None:
+    """As the reference the bound takes part, and the rule clearly costs more on the same episodes."""
+    scenario, profile = resolve("congested", None)
+    evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
+    few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
+    summary = evaluate_simulated(few, profile, bundles=[], names=["queue-price"], reference="clairvoyant", num_episodes=32, progress=silent)
+    regret = summary.policies["queue-price"].difference
+    assert regret is not None
+    assert regret.verdict == "dearer"
+
+
 def test_an_unknown_reference_is_refused() -> None:
     """The error names those that take part."""
     with pytest.raises(InvalidInput, match="greedy"):
