@@ -65,8 +65,8 @@ def markdown(summaries: Sequence[SimulatedSummary], cell: Callable[[SimulatedPol
         for name, policy in one.policies.items():
             ratios.setdefault(name, []).append(policy.cost.mean / one.policies[one.reference].cost.mean)
     rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
-    for name in sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name])):
-        rows.append([name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)])
+    names = sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name]))
+    rows += [[name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)] for name in names]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 

@@ -113,6 +113,7 @@ def main() -> None:
                     preload=False, training=access, exit_with_parent=True,
                 )  # fmt: skip
                 nodes.start(config, "cloud")
+            run_job(nodes, msgspec.structs.replace(JOB, name=f"warm-up-{situation[0]}", rounds=1), stop=False)  # nodes load torch
             for rule, stragglers in RULES.items():
                 job = msgspec.structs.replace(JOB, name=f"{situation} {rule}".replace(" ", "-"), stragglers=stragglers)
                 print(row(situation, rule, run_job(nodes, job, stop=situation == "stopped")), flush=True)

@@ -21,7 +21,8 @@ from drlctl.runtime.messages import RoundRecord
 FEDERATED = "federated"
 """Name of the job that the others are compared with."""
 STRAGGLERS = (
-    "Every round waits for all clients in `federated`, and for all but the slowest in the others. Here nobody is stopped or slowed."
+    "FedAvg (federated) waits for all clients in every round, the others for all but the slowest."
+    " Nobody is stopped or slowed here, so the figure shows what that costs when it is not needed."
 )
 AIR = "MODELLED: the server gets only the noisy sum of the updates, over fading channels. Dashed: FedAvg with ordinary uploads."
 

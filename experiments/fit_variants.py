@@ -89,7 +89,10 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
             for name, rule in rules.items()
             if base.data.num_clients > 1 and (may_copy or rule == "leave_out")
         },
-        **{f"over the air {ratio:g} dB": {**plain, "air": AirSpec(snr_db=ratio)} for ratio in RATIOS_DB},
+        **{
+            f"over the air {ratio:+g} dB".replace("-", "minus ").replace("+", "plus "): {**plain, "air": AirSpec(snr_db=ratio)}
+            for ratio in RATIOS_DB
+        },
     }
 
 

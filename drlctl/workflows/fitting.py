@@ -25,7 +25,7 @@ from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.system.state import find_running, read_state, state_path
 from drlctl.workflows.fit_checks import check_jobs, check_names, check_stages
-from drlctl.workflows.run_jobs import round_line, run_remaining
+from drlctl.workflows.run_jobs import round_line, run_remaining, warm_up
 
 NAME_CHARS = 100
 """Length to which a job's name is cut before the process id is appended, so that the result fits a message."""
@@ -129,6 +129,8 @@ def _run_jobs(scenario: Scenario, jobs: Sequence[FitJob], folder: RunFolder, pro
             progress("starting nodes", 0.0)
             model_dirs = ensure_models(scenario.models)
             with launch_nodes(scenario.topology, *model_dirs, num_devices=num_devices, preload=False, training=access) as nodes:
+                if len(jobs) > 1:
+                    warm_up(nodes, num_devices, progress)
                 run_remaining(nodes, ledger, progress)
         except (InvalidInput, InvalidConfig):
             raise  # --resume would be refused too

@@ -5,11 +5,18 @@ from __future__ import annotations
 from drlctl.console.output import note
 from drlctl.experiments.fit_run import FitLedger
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
-from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
+
+
+def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
+    """Let all nodes train for one step, so that the first job of a comparison does not pay for loading torch.  Raises as `run_job`."""
+    data = DataSpec(num_clients=num_clients, partition="iid")
+    job = FitJob(name="warm-up", architecture="hierarchical", data=data, rounds=1, edge_rounds=1, tau=TauSpec(tau=1))
+    run_job(nodes, job, lambda text, _: progress(text, 0.0))
 
 
 def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) -> None:

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from drlctl.experiments.fit_summary import FitSummary
-from drlctl.experiments.plots.palette import INK, SOFT
+from drlctl.experiments.plots.palette import INK, OTHER_POLICIES, SOFT
 from drlctl.experiments.plots.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.runtime.messages import AirSpec, RoundRecord
 from drlctl.runtime.training.over_the_air import fade, upload_cost
 
-LINES = ((INK, "-"), (SOFT, ":"), (SOFT, "--"), (INK, "--"), (INK, ":"))
+LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
 CLIENTS = (2, 4, 8, 16, 32, 64)
 NUM_DRAWS = 200
 """Fading channels over which the modelled duration of ordinary uploads is averaged."""
@@ -44,7 +44,7 @@ def over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
     air_s, ordinary_s = zip(*(upload_times(count, highest.air.num_values, highest.snr_db or 0.0) for count in CLIENTS), strict=True)
     lines = [right.plot(CLIENTS, air_s, color=INK, linewidth=1.2)[0]]
     lines += right.plot(CLIENTS, ordinary_s, color=SOFT, linestyle="--", linewidth=1.2)
-    right.set(xscale="log", yscale="log", xlabel="clients", ylabel="s per round", title="upload")
+    right.set(xscale="log", yscale="log", xlabel="clients", ylabel="s per round", title=f"upload, {highest.snr_db:g} dB")
     right.set_xticks(CLIENTS[::2], [str(count) for count in CLIENTS[::2]])
     right.minorticks_off()
     right.yaxis.set_major_formatter(lambda value, _: f"{value:g}")

@@ -28,7 +28,7 @@ from drlctl.system.monitor import Watch
 from drlctl.system.state import RunningState, own_start_s, write_state
 from drlctl.workflows.fitting import run_jobs
 from drlctl.workflows.job_profiling import job_lines, profile_job_live
-from drlctl.workflows.run_jobs import run_job, run_remaining
+from drlctl.workflows.run_jobs import run_job, run_remaining, warm_up
 
 JOB = FitJob(
     name="one",
@@ -126,6 +126,7 @@ def test_a_comparison_skips_refused_and_failed_jobs(nodes: RunningNodes, tmp_pat
     jobs[1] = bad = msgspec.structs.replace(bad, compressor="zip")
     jobs[2] = msgspec.structs.replace(wild, local=LocalSpec(learning_rate=1e38), max_failed_rounds=1, tau=TauSpec(tau=3))
     folder = RunFolder(tmp_path)
+    warm_up(nodes, 1, lambda text, share: None)
 
     def interrupt_the_last(text: str, share: float) -> None:
         if text.startswith("last: nodes load"):
