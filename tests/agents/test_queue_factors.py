@@ -37,3 +37,12 @@ def test_old_reports_make_the_edge_dear() -> None:
     costs = mean_costs(scenario, profile, catalogued(scenario, profile).decisions, np.array([tuned, USUAL_QUEUE_FACTORS]), range(64))
     assert tuned[2] > 100
     assert costs[0] < 0.9 * costs[1]
+
+
+def test_factors_far_from_the_start_are_found() -> None:
+    """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum.  The first rounds end 7 % above it."""
+    scenario, profile = resolve("grocery-private", None)
+    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
+    factors = np.array([tuned_factors(scenario, profile), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
+    costs = mean_costs(scenario, profile, catalogued(scenario, profile).decisions, factors, range(64))
+    assert costs[0] < 1.02 * costs[1:].min()
