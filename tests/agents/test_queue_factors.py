@@ -40,7 +40,7 @@ def test_old_reports_make_the_edge_dear() -> None:
 
 
 def test_factors_far_from_the_start_are_found() -> None:
-    """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum.  The first rounds end 7 % above it."""
+    """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
     factors = np.array([tuned_factors(scenario, profile), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
