@@ -51,6 +51,8 @@ def command(
     from drlctl.serving.recorder import read_recorded
 
     chosen, trained, key = load_scenario(scenario), load_bundle(bundle), Keyring(keys).own if keys is not None else own_key()
+    if keys is not None:
+        os.environ["DRLCTL_KEYS"] = str(keys)  # training would else read this user's key, which a sandbox may hide
     require("train")
     from drlctl.workflows.learning import Learner, Schedule
     from drlctl.workflows.profiling import ensure_pair

@@ -142,7 +142,7 @@ class Daemon:
             page = page_routes(self._supervisor, self.ready)
             router = stack.enter_context(contextlib.closing(stack.enter_context(self._context()).router(self._config.listen)))
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
-            self._page = http.address if http else ""
+            self._page = http.address.replace("//0.0.0.0:", f"//{os.uname().nodename}:") if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})

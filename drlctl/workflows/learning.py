@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from drlctl.agents.bundle import Bundle, save_bundle
 from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.training import train
@@ -19,6 +21,7 @@ from drlctl.envs.pairing import Pair
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
+from drlctl.runtime.topology import Topology
 from drlctl.serving.controller import check_refitted
 from drlctl.serving.recorder import CANDIDATE_NAME, Recorded
 from drlctl.workflows.refit import refit
@@ -101,11 +104,18 @@ class Learner:
                 out_dir=Path(scratch),
                 progress=training_progress(progress, timesteps),
             )
-        candidate = save_bundle(result.bundle, self._folder / CANDIDATE_NAME, self._key)
+        candidate = save_bundle(_with_measured_links(result.bundle, self._known[first][0].scenario.topology), self._folder / CANDIDATE_NAME, self._key)
         for path in (*(self._folder / CANDIDATE_NAME).iterdir(), self._folder / CANDIDATE_NAME):
             path.chmod(0o750 if path.is_dir() else 0o640)  # the controller may be another user of the same group
         self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
         return fitted, candidate
+
+
+def _with_measured_links(bundle: Bundle, topology: Topology) -> Bundle:
+    """The bundle, which calls only those links emulated that are so in the topology.  `refit` gives real links a model too."""
+    origin = bundle.manifest.provenance
+    links = {name: replace(link, emulated=getattr(topology, name).emulated) for name, link in origin.hardware.links.items()}
+    return replace(bundle, manifest=replace(bundle.manifest, provenance=replace(origin, hardware=replace(origin.hardware, links=links))))
 
 
 def _of_busiest(requests: Sequence[Recorded]) -> list[Recorded]:
