@@ -104,7 +104,8 @@ class Learner:
                 out_dir=Path(scratch),
                 progress=training_progress(progress, timesteps),
             )
-        candidate = save_bundle(_with_measured_links(result.bundle, self._known[first][0].scenario.topology), self._folder / CANDIDATE_NAME, self._key)
+        trained = _with_measured_links(result.bundle, self._known[first][0].scenario.topology)
+        candidate = save_bundle(trained, self._folder / CANDIDATE_NAME, self._key)
         for path in (*(self._folder / CANDIDATE_NAME).iterdir(), self._folder / CANDIDATE_NAME):
             path.chmod(0o750 if path.is_dir() else 0o640)  # the controller may be another user of the same group
         self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
