@@ -159,6 +159,8 @@ class LinkEstimator:
     """How fast the shortest ping time moves towards longer ones, per ping."""
     SHORTEST_S = 1e-5
     """Shorter transfer times are clock noise."""
+    LARGE_BYTES, LARGE_LASTS_S = 4096, 10.0
+    """On a real link, the time of one or two packets tells little about the rate. It counts only without a recent larger payload."""
 
     def __init__(self) -> None:
         self.rate_bytes_per_s = self.UNKNOWN_RATE_BYTES_PER_S
@@ -168,6 +170,7 @@ class LinkEstimator:
         self._round_trip_s = 0.0
         self.measured_at_s: float | None = None
         self._measured_bytes = 0
+        self._large_at_s: float | None = None
         self.is_current = False
         """Whether the rate has been measured since the last restart of the link."""
         self.has_dropped = False
@@ -186,13 +189,21 @@ class LinkEstimator:
         if entry is None:
             return
         sent_at_s, num_bytes, sending_s = entry
+        is_current = True
         if sending_s is None:
             arrived_at_s = at_s - 2 * self.delay_s  # of payload and acknowledgement
             sending_s = arrived_at_s - max(sent_at_s, self._busy_until_s)
             self._busy_until_s = max(arrived_at_s, self._busy_until_s)
+            if num_bytes >= self.LARGE_BYTES:
+                self._large_at_s = at_s
+            elif self._large_at_s is not None:
+                if at_s - self._large_at_s < self.LARGE_LASTS_S:
+                    self.has_dropped |= sending_s > 2 * self.LARGE_BYTES / self.rate_bytes_per_s
+                    return
+                is_current = False  # the link has had no gap for a probe
             self.has_dropped = self.measured_at_s is not None and sending_s > 2 * num_bytes / self.rate_bytes_per_s
         self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
-        self.measured_at_s, self.is_current, self._measured_bytes = at_s, True, num_bytes
+        self.measured_at_s, self.is_current, self._measured_bytes = at_s, is_current, num_bytes
 
     def least_sending_s(self, num_bytes: int) -> float:
         """Least seconds to send a payload: those of the last measured one if it was smaller, because small ones seem to be slow."""

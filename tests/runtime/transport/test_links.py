@@ -184,3 +184,17 @@ def test_delay_estimate_follows_the_smallest_ping() -> None:
     for round_trip_s in (0.04, 0.10, 0.02):
         estimator.on_pong(round_trip_s)
     assert estimator.delay_s == pytest.approx(0.01)
+
+
+def test_small_payloads_do_not_replace_a_recent_rate_of_a_real_link() -> None:
+    """One packet passes a slow link's token bucket at once.  A slow one asks for a probe."""
+    estimator = LinkEstimator()
+    for at_s, num_bytes, duration_s, rate, has_dropped in (
+        (0, 5000, 0.05, 1e5, False),
+        (1, 500, 0.0001, 1e5, False),
+        (2, 500, 0.1, 1e5, True),
+        (11, 500, 0.1, 5e3, True),
+    ):
+        estimator.on_sent(1, num_bytes, at_s, None)
+        estimator.on_ack(1, at_s + duration_s)
+        assert (estimator.rate_bytes_per_s, estimator.has_dropped) == (pytest.approx(rate), has_dropped)
