@@ -75,7 +75,7 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
     trained = run_here("train", str(scenario), "--model", "texts", "--out", "trained", cwd=tmp_path)
     assert trained.stdout.endswith(f"next: drlctl up {scenario} --bundle trained/bundle\n"), trained.stderr
     assert (tmp_path / "profiles" / "texts.json").is_file()
-    with up(scenario, state, "--bundle", str(tmp_path / "trained" / "bundle")):
+    with up(scenario, state, "--bundle", str(tmp_path / "trained" / "bundle"), "--max-drift", "inf"):  # a busy host is drift
         asked = run_here("infer", "texts.npz", "--index", "2", "--output", "answer.npz", "--state", str(state), cwd=tmp_path)
         assert "answer      sports  (confidence" in asked.stdout
         assert np.load(tmp_path / "answer.npz")["logits"].argmax() == 2

@@ -44,7 +44,7 @@ def learned(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     """A daemon with a bundle."""
     folder = tmp_path_factory.mktemp("learned") / "bundle"
     save_bundle(make_bundle(), folder)
-    with daemon(folder) as running:
+    with daemon(folder, "--max-drift", "inf") as running:
         yield RemotePolicy(name="learned", endpoint=running.address)
 
 

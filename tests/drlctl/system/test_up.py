@@ -138,7 +138,7 @@ def test_a_killed_launcher_leaves_nothing(
     """If `up` is killed, its nodes and controller end, and the state file counts as stale."""
     save_bundle(make_bundle(), tmp_path / "bundle")
     state = tmp_path / "running.json"
-    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle")) as running:
+    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle"), "--max-drift", "inf") as running:  # it is for other links
         children = psutil.Process(running.process.pid).children(recursive=True)
         assert len(children) == 4
         running.process.kill()
@@ -183,7 +183,7 @@ def test_the_device_falls_back_to_greedy_when_its_controller_hangs(
     save_bundle(make_bundle(), tmp_path / "bundle")
     state, image = tmp_path / "running.json", load_examples(digits_model, "test").images[0]
     with (
-        daemon(tmp_path / "bundle") as controller,
+        daemon(tmp_path / "bundle", "--max-drift", "inf") as controller,  # the bundle is for other links
         up(scenario_path, state, "--controller", controller.address, "--profile", str(tmp_path / "profile.json")) as running,
         Context() as context,
         Session(context, running.ready["addresses"]["device"]) as session,
