@@ -128,7 +128,7 @@ class Connection:
         """Expected seconds to send a payload, without waiting; 0 if the rate was not measured lately."""
         if self._link is not None:
             return self._link.sending_s(request_id, num_bytes, at_s)
-        return self.estimator.least_sending_s(num_bytes) if self.estimator.age_s(at_s) <= CURRENT_S else 0.0
+        return self.estimator.least_sending_s(num_bytes) if at_s - self.estimator.acknowledged_at_s <= CURRENT_S else 0.0
 
     def sending_until_s(self, request_id: int, num_bytes: int, at_s: float, until_s: float) -> float:
         """The same for a payload that has left at `until_s`. `at_s`: the present."""

@@ -159,6 +159,8 @@ class LinkEstimator:
     """How fast the shortest ping time moves towards longer ones, per ping."""
     SHORTEST_S = 1e-5
     """Shorter transfer times are clock noise."""
+    JITTER_S = 0.05
+    """A small payload can take this long on a fast link, so that is no reason for a probe."""
     LARGE_BYTES, LARGE_LASTS_S = 4096, 10.0
     """On a real link, the time of one or two packets tells little about the rate. It counts only without a recent larger payload."""
 
@@ -169,7 +171,8 @@ class LinkEstimator:
         """Mean deviation of ping times from their mean. Source: RFC 6298, 2011, section 2."""
         self._round_trip_s = 0.0
         self.measured_at_s: float | None = None
-        self._measured_bytes = 0
+        self._last = (-math.inf, 1, 0.0)
+        """Time of the last acknowledgement, and bytes and seconds of its payload."""
         self._large_at_s: float | None = None
         self.is_current = False
         """Whether the rate has been measured since the last restart of the link."""
@@ -198,16 +201,23 @@ class LinkEstimator:
                 self._large_at_s = at_s
             elif self._large_at_s is not None:
                 if at_s - self._large_at_s < self.LARGE_LASTS_S:
-                    self.has_dropped |= sending_s > 2 * self.LARGE_BYTES / self.rate_bytes_per_s
+                    self.has_dropped |= sending_s > max(2 * self.LARGE_BYTES / self.rate_bytes_per_s, self.JITTER_S)
+                    self._last = (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
                     return
                 is_current = False  # the link has had no gap for a probe
             self.has_dropped = self.measured_at_s is not None and sending_s > 2 * num_bytes / self.rate_bytes_per_s
         self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
-        self.measured_at_s, self.is_current, self._measured_bytes = at_s, is_current, num_bytes
+        self.measured_at_s, self.is_current, self._last = at_s, is_current, (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
 
     def least_sending_s(self, num_bytes: int) -> float:
         """Least seconds to send a payload: those of the last measured one if it was smaller, because small ones seem to be slow."""
-        return min(num_bytes, self._measured_bytes) / self.rate_bytes_per_s
+        _, last_bytes, last_s = self._last
+        return min(num_bytes / last_bytes, 1.0) * last_s
+
+    @property
+    def acknowledged_at_s(self) -> float:
+        """When the last payload of any size was acknowledged."""
+        return self._last[0]
 
     def forget(self, transfer_id: int) -> None:
         """The payload will not be acknowledged."""

@@ -138,7 +138,7 @@ def test_a_killed_launcher_leaves_nothing(
     """If `up` is killed, its nodes and controller end, and the state file counts as stale."""
     save_bundle(make_bundle(), tmp_path / "bundle")
     state = tmp_path / "running.json"
-    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle"), "--max-drift", "inf") as running:  # it is for other links
+    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle")) as running:
         children = psutil.Process(running.process.pid).children(recursive=True)
         assert len(children) == 4
         running.process.kill()
@@ -155,7 +155,7 @@ def test_a_killed_process_starts_again(digits_model: Path, scenario_path: Path, 
     save_bundle(make_bundle(), tmp_path / "bundle")
     image, on_edge = load_examples(digits_model, "test").images[0], Decision(model="digits-cnn", variant="int8", cuts=(0, 7), exit=2)
     with (
-        up(scenario_path, tmp_path / "running.json", "--bundle", str(tmp_path / "bundle")) as running,
+        up(scenario_path, tmp_path / "running.json", "--bundle", str(tmp_path / "bundle"), "--max-drift", "inf") as running,
         Context() as context,
         Session(context, running.ready["addresses"]["device"]) as session,
     ):
@@ -208,7 +208,7 @@ def test_a_bundle_can_come_up_with_the_system(digits_model: Path, scenario_path:
     save_bundle(make_bundle(), tmp_path / "bundle")
     scenario_path.write_text(SCENARIO + "num_devices = 2\n")
     state = tmp_path / "running.json"
-    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle")) as running:
+    with up(scenario_path, state, "--bundle", str(tmp_path / "bundle"), "--max-drift", "inf") as running:  # it is for other links
         addresses = json.loads(state.read_text())["addresses"]
         assert addresses == running.ready["addresses"]
         assert sorted(addresses) == ["cloud", "device", "device-1", "edge"]
