@@ -1,4 +1,4 @@
-"""Whether a policy that also sees the recent past costs less: trends of links and load, and what the neighbours did.
+"""Benchmark of a policy that also sees the recent past: trends of links, of arrivals and of the neighbours' load.
 
     python -m benchmarks.trends [SCENARIO...]     # default: congested cellular
 
