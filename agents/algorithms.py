@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from stable_baselines3 import DQN, PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 
 from drlctl.agents.configs import DQNConfig, PPOConfig
-from drlctl.agents.scoring import CandidateScorer, CandidateScoringDQNPolicy, CandidateScoringPolicy, ScoringConfig
+from drlctl.agents.scoring import CandidateScorer, CandidateScoringDQNPolicy, CandidateScoringPolicy, ScoringConfig, standardise
 from drlctl.agents.vecenv import SB3VecEnv
 
 
@@ -64,7 +65,7 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> 
         env,
         learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
         n_steps=config.n_steps,
-        batch_size=config.batch_size,
+        batch_size=config.batch_size or max(2, config.n_steps * env.num_envs // 8),
         n_epochs=config.n_epochs,
         gamma=config.gamma,
         gae_lambda=config.gae_lambda,
@@ -108,6 +109,16 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> 
     )
     agent.exploration_sharpness = config.exploration_sharpness / config.reward_scale
     return agent
+
+
+def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
+    """Standardise the inputs of an untrained agent by the observations of its first steps.  Learning then starts new episodes."""
+    env = agent.get_env()
+    assert env is not None
+    seen: list[Any] = [env.reset()]
+    for _ in range(num_steps):
+        seen.append(env.step(agent.predict(seen[-1], deterministic=True)[0])[0])
+    standardise(agent.policy, {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]})
 
 
 def scorer_of(agent: BaseAlgorithm) -> CandidateScorer:

@@ -35,7 +35,7 @@ from drlctl.runtime.keys.identity import OwnKey
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
-BUNDLE_SCHEMA = 2
+BUNDLE_SCHEMA = 3
 TAU_PREFIX = "tau_"
 _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20

@@ -25,7 +25,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Width of the candidate scorer's two hidden layers."""
     value_size: AtLeastOne = 64
     """Width of the value network's two hidden layers."""
-    activation: Activation = "tanh"
+    activation: Activation = "relu"
     start: Literal["generalist", "rule"] = "generalist"
     """The untrained policy.  A scorer with another width or activation than the generalist's starts as the rule, the queue price."""
 
@@ -34,27 +34,28 @@ class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Proximal policy optimisation.  Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
-    kappa: Positive = 20.0
-    """Initial logit per unit of prior cost.  With a larger kappa, the untrained policy explores less."""
+    kappa: Positive = 12.0
+    """Initial logit for a prior cost of 1.  With a larger kappa, the untrained policy explores less."""
     reward_scale: Positive = 1.0
     """Factor on all rewards, so that returns are near 1 in size."""
     shaping: bool = True
     """Whether rewards are shaped (agents/shaping.py)."""
-    learning_rate: Positive = 3e-3
+    learning_rate: Positive = 2e-3
     """Initial rate.  It falls linearly to `final_learning_rate_fraction` of this."""
-    final_learning_rate_fraction: Fraction = 0.1
-    n_steps: AtLeastOne = 32
-    batch_size: AtLeastOne = 256
-    n_epochs: AtLeastOne = 4
+    final_learning_rate_fraction: Fraction = 0.05
+    n_steps: AtLeastOne = 24
+    batch_size: AtLeastOne | None = None
+    """By default an eighth of the steps of all environments between two updates."""
+    n_epochs: AtLeastOne = 2
     gamma: Discount = 0.97
-    gae_lambda: Fraction = 0.6
+    gae_lambda: Fraction = 0.7
     entropy_coefficient: NotNegative = 0.01
     clip_range: Positive = 0.2
     value_coefficient: NotNegative = 0.5
-    max_grad_norm: Positive = 10.0
+    max_grad_norm: Positive = 1.0
 
 
-TAU_CONFIG = PPOConfig(gamma=0.999, gae_lambda=0.98, n_steps=128, batch_size=1024, reward_scale=0.2, entropy_coefficient=0.003)
+TAU_CONFIG = PPOConfig(kappa=5.0, gamma=0.999, gae_lambda=0.98, n_steps=128, n_epochs=4, reward_scale=0.2, entropy_coefficient=0.003)
 """For the policy that decides a training job's tau.  Its horizon is long because a tau takes effect many requests later."""
 
 

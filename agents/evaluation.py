@@ -60,21 +60,14 @@ class HeldOut:
         """
         return self._run(lambda raw: choose(self._encoder.encode(raw)), with_job)
 
-    def costs_of(self, policy: BatchPolicy, *, with_job: bool = True, tau_row: int | None = None) -> NDArray[np.float64]:
+    def costs_of(self, policy: BatchPolicy, *, with_job: bool = True) -> NDArray[np.float64]:
         """The same for a policy whose decisions are among those of the simulator.
 
-        A training job keeps its first tau, or has the one with index `tau_row` in its `taus`.
-
-        Raises InvalidDecision for other decisions.
+        A training job keeps its first tau.  Raises InvalidDecision for other decisions.
         """
         actions = np.array([self.cost_model.find(decision) for decision in policy.decisions])
         policy.reset(0)
-
-        def act(raw: RawState) -> NDArray[Any]:
-            chosen = actions[policy.choose(raw)]
-            return chosen if tau_row is None else np.stack([chosen, np.full(len(chosen), tau_row)], axis=1)
-
-        return self._run(act, with_job)
+        return self._run(lambda raw: actions[policy.choose(raw)], with_job)
 
     def _run(self, act: Callable[[RawState], NDArray[Any]], with_job: bool) -> NDArray[np.float64]:
         raw = self._sim.reset(self._seeds)
@@ -115,12 +108,14 @@ def choose_always(action: int) -> Chooser:
 
 def best_fixed_tau(held_out: HeldOut) -> HeldOut:
     """The same episodes, with the initial tau that costs least as a fixed one with the queue price.  Unchanged without a training job."""
-    job = held_out.cost_model.job
-    if job is None:
-        return held_out
-    rule = QueuePrice(held_out.cost_model)
-    costs = {tau: held_out.costs_of(rule, tau_row=row).mean() for row, tau in enumerate(job.taus)}
-    return held_out.with_first_tau(min(costs, key=costs.__getitem__))
+    costs = _fixed_tau_costs(held_out)
+    return held_out.with_first_tau(min(costs, key=costs.__getitem__)) if costs else held_out
+
+
+def _fixed_tau_costs(held_out: HeldOut) -> dict[int, float]:
+    """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
+    job, rule = held_out.cost_model.job, QueuePrice(held_out.cost_model)
+    return {tau: float(held_out.with_first_tau(tau).costs_of(rule).mean()) for tau in (job.taus if job is not None else ())}
 
 
 def reference_costs(held_out: HeldOut) -> dict[str, float]:
@@ -138,6 +133,5 @@ def reference_costs(held_out: HeldOut) -> dict[str, float]:
     for action, decision in enumerate(model.decisions):
         if is_plain(decision) and decision.exit == last and decision.cuts in places:
             costs[places[decision.cuts]] = held_out.costs(choose_always(action))
-    if model.job is not None:
-        costs |= {f"queue-price, tau {tau}": held_out.costs_of(rule, tau_row=row) for row, tau in enumerate(model.job.taus)}
-    return {name: float(costs[name].mean()) for name in sorted(costs)}
+    means = {name: float(each.mean()) for name, each in costs.items()}
+    return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _fixed_tau_costs(held_out).items()}).items()))

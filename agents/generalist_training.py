@@ -7,10 +7,10 @@ The weights that save most in other random worlds are written into the package.
 from __future__ import annotations
 
 import argparse
-import contextlib
+import itertools
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,72 +21,78 @@ from safetensors.numpy import save_file
 from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 
-from drlctl.agents.algorithms import make_ppo, scorer_of
-from drlctl.agents.configs import NetworkConfig, PPOConfig
+from drlctl.agents.algorithms import fit_inputs, make_ppo, scorer_of
+from drlctl.agents.configs import PPOConfig
 from drlctl.agents.eval_callback import network_chooser
 from drlctl.agents.evaluation import HeldOut
-from drlctl.agents.heuristics.generalist import WEIGHTS
+from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.mixed_env import MixedEnv
 from drlctl.agents.network import ScoringNetwork
 from drlctl.agents.request_env import RequestEnv
 from drlctl.agents.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.vecenv import SB3VecEnv
-from drlctl.agents.worlds import draw_world
-from drlctl.envs.features.encoder import PRIOR_INDEX
+from drlctl.agents.worlds import NUM_CANDIDATES, World, draw_world
+from drlctl.envs.features.encoder import PRIOR_INDEX, STATE_FIELDS
 from drlctl.envs.make import shipped_profile, shipped_profiles
-from drlctl.envs.pairing import Pair
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.profiling.profile import Profile, load_profile
 
 log = logging.getLogger(__name__)
 
-SETTINGS = PPOConfig(network=NetworkConfig(hidden_size=32), learning_rate=1e-3, batch_size=2048, gae_lambda=0.8)
-NUM_ENVS = 8
+SETTINGS = PPOConfig(learning_rate=2e-3, n_steps=16, batch_size=1024, n_epochs=1, gae_lambda=0.8, gamma=0.96, entropy_coefficient=0.005)
+NUM_AT_ONCE = 48
+"""Worlds that are simulated together."""
+NUM_ENVS = 64
 """Environments of each world."""
 NUM_EPISODES = 32
-"""Episodes of each world in which the weights are evaluated."""
-FIRST_WORLD = 1_000
+"""Episodes of each world in which the queue price and the weights are evaluated."""
+FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
-
-
-def draw_worlds(profiles: Sequence[Profile], num: int, first_seed: int) -> list[Pair]:
-    """`num` random worlds with these profiles in turn, without those whose deadline no decision can meet."""
-    worlds: list[Pair] = []
-    seed = first_seed
-    while len(worlds) < num:
-        with contextlib.suppress(InvalidConfig):
-            worlds.append(draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed)))
-        seed += 1
-    return worlds
-
-
-def training_env(world: Pair) -> OffloadWrapper:
-    """Environments of one world, with rewards 1 - cost / usual cost."""
-    env = OffloadVectorEnv(world.scenario, world.profile, NUM_ENVS, expected_error=True, pool_size=4 * NUM_ENVS)
-    held_out = HeldOut(world.scenario, world.profile, env.sim.decisions, NUM_EPISODES)
-    usual = max(float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean()), 0.05)
-    return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: 1 + rewards / usual)
+IGNORED = (
+    "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
+    "edge_reachable", "cloud_reachable", "deadline",
+)  # fmt: skip
+"""State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random worlds."""
 
 
 class Judged(NamedTuple):
-    """A world for evaluation."""
+    """A world, and what the queue price costs in some of its episodes."""
 
+    world: World
     held_out: HeldOut
     rule_cost: float
+
+
+def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged]:
+    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed."""
+    for seed in itertools.count(first_seed):
+        try:
+            world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed))
+        except InvalidConfig:
+            continue
+        if len(world.decisions) > 1:
+            held_out = HeldOut(*world, NUM_EPISODES)
+            rule_cost = float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean())
+            if rule_cost < 0.6 * COST_OF_MISS:
+                yield Judged(world, held_out, rule_cost)
+
+
+def training_env(world: World, rule_cost: float) -> OffloadWrapper:
+    """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
+    env = OffloadVectorEnv(world.scenario, world.profile, NUM_ENVS, decisions=world.decisions, expected_error=True, pool_size=NUM_ENVS)
+    scale = 0.5 / max(rule_cost, 0.1)
+    return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: (rule_cost + rewards) * scale)
 
 
 class KeepBest(BaseCallback):
     """Evaluates the policy at intervals, and writes the best weights to a file."""
 
-    def __init__(self, worlds: Sequence[Pair], interval: int, path: Path) -> None:
+    def __init__(self, judged: Sequence[Judged], interval: int, path: Path) -> None:
         super().__init__()
-        self._judged = []
-        for world in worlds:
-            held_out = HeldOut(world.scenario, world.profile, None, NUM_EPISODES)
-            self._judged.append(Judged(held_out, float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean())))
-        self._interval, self._path, self._due, self._best = interval, path, 0, np.inf
+        self._judged = judged
+        self._interval, self._path, self._due, self._best = interval, path, interval, np.inf
         self._started_at_s = time.perf_counter()
 
     def _on_step(self) -> bool:
@@ -120,18 +126,21 @@ class KeepBest(BaseCallback):
 def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds: int, num_judged: int, seed: int, path: Path) -> PPO:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
-    worlds = draw_worlds(profiles, num_worlds, FIRST_WORLD * (1 + seed))
-    agent = make_ppo(SB3VecEnv(MixedEnv([training_env(world) for world in worlds])), SETTINGS, PRIOR_INDEX, seed)
-    agent.learn(num_steps, callback=KeepBest(draw_worlds(profiles, num_judged, 0), num_steps // 12, path))
+    drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed)), num_worlds)
+    envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
+    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed)
+    fit_inputs(agent)
+    scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
+    agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 8, path))
     return agent
 
 
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=3_000_000, help="number of decisions")
-    parser.add_argument("--worlds", type=int, default=64, help="number of worlds to learn in")
-    parser.add_argument("--judged", type=int, default=32, help="number of other worlds to choose the best weights in")
+    parser.add_argument("--steps", type=int, default=24_000_000, help="number of decisions")
+    parser.add_argument("--worlds", type=int, default=600, help="number of worlds to learn in")
+    parser.add_argument("--judged", type=int, default=48, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")

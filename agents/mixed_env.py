@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,29 +12,30 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.shaping import OffloadWrapper, VectorStep
-from drlctl.envs.cost.catalogue import MAX_DECISIONS
 from drlctl.envs.offload import FeatureDict
 
 
 class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
-    """Steps all environments together.  Missing candidates are masked, so that each observation has MAX_DECISIONS of them."""
+    """Steps several parts together, and replaces each by a new one when its episodes end.  Missing candidates are masked."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
 
-    def __init__(self, envs: Sequence[OffloadWrapper]) -> None:
-        """`envs`: RequestEnvs of scenarios without a training job."""
-        self.envs = list(envs)
+    def __init__(self, source: Iterator[OffloadWrapper], num_parts: int, num_candidates: int) -> None:
+        """`source`: endless RequestEnvs of equal size, with at most `num_candidates` decisions and without a training job."""
+        self._source, self._num_candidates = source, num_candidates
+        self.envs = envs = [next(source) for _ in range(num_parts)]
         self.num_envs = sum(env.num_envs for env in envs)
         self._bounds = np.cumsum([0, *(env.num_envs for env in envs)])
         first = envs[0].single_observation_space
         assert isinstance(first, spaces.Dict)
-        self.single_observation_space = _padded(first)
-        self.single_action_space = spaces.Discrete(MAX_DECISIONS)
+        self.single_observation_space = _padded(first, num_candidates)
+        self.single_action_space = spaces.Discrete(num_candidates)
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start new episodes everywhere."""
+        super().reset(seed=seed)
         seeds = [None if seed is None else seed + number for number in range(len(self.envs))]
         return self._join([env.reset(seed=one)[0] for env, one in zip(self.envs, seeds, strict=True)]), {}
 
@@ -42,14 +43,19 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         """Decide one request in every environment."""
         parts = [env.step(actions[start:stop]) for env, start, stop in zip(self.envs, self._bounds, self._bounds[1:], strict=False)]
         features, rewards, terminated, truncated, _ = zip(*parts, strict=True)
-        return self._join(features), np.concatenate(rewards), np.concatenate(terminated), np.concatenate(truncated), {}
+        following = [self._replace(index) if ended.any() else features[index] for index, ended in enumerate(terminated)]
+        return self._join(following), np.concatenate(rewards), np.concatenate(terminated), np.concatenate(truncated), {}
+
+    def _replace(self, index: int) -> FeatureDict:
+        self.envs[index] = next(self._source)
+        return self.envs[index].reset(seed=int(self.np_random.integers(2**32)))[0]
 
     def _join(self, parts: Sequence[FeatureDict]) -> FeatureDict:
         size = parts[0]["candidates"].shape[2]
         joined: FeatureDict = {
             "state": np.concatenate([part["state"] for part in parts]),
-            "candidates": np.zeros((self.num_envs, MAX_DECISIONS, size), np.float32),
-            "mask": np.zeros((self.num_envs, MAX_DECISIONS), np.int8),
+            "candidates": np.zeros((self.num_envs, self._num_candidates, size), np.float32),
+            "mask": np.zeros((self.num_envs, self._num_candidates), np.int8),
         }
         for part, start, stop in zip(parts, self._bounds, self._bounds[1:], strict=False):
             num = part["mask"].shape[1]
@@ -57,11 +63,11 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         return joined
 
 
-def _padded(space: spaces.Dict) -> spaces.Dict:
-    """The observation space with MAX_DECISIONS candidates."""
+def _padded(space: spaces.Dict, num_candidates: int) -> spaces.Dict:
+    """The observation space with this number of candidates."""
     box = space["candidates"]
     assert isinstance(box, spaces.Box)
-    low, high = (np.tile(side[:1], (MAX_DECISIONS, 1)) for side in (box.low, box.high))
+    low, high = (np.tile(side[:1], (num_candidates, 1)) for side in (box.low, box.high))
     return spaces.Dict(
-        {"state": space["state"], "candidates": spaces.Box(low, high, dtype=np.float32), "mask": spaces.MultiBinary(MAX_DECISIONS)}
+        {"state": space["state"], "candidates": spaces.Box(low, high, dtype=np.float32), "mask": spaces.MultiBinary(num_candidates)}
     )

@@ -1,16 +1,17 @@
 """The candidate scorer's forward pass in numpy, so that inference does not need torch.
 
-    hidden_1[k] = act(state @ state_weight.T + state_bias + candidates[k] @ candidate_weight.T)
+    hidden_1[k] = act(state @ state_weight.T + state_bias + root(candidates[k]) @ candidate_weight.T)
     hidden_2[k] = act(hidden_1[k] @ hidden_weight.T + hidden_bias)
-    logit[k]    = hidden_2[k] @ output_weight - kappa * prior_cost[k]          masked: MASKED_LOGIT
+    logit[k]    = hidden_2[k] @ output_weight - kappa * root(prior_cost[k])      masked: MASKED_LOGIT
 
+`root` is the square root with the argument's sign.  It enlarges the small differences between good candidates, and shrinks large ones.
 The first layer's product with the state is computed once for all K candidates.  `agents/scoring.py` is the same function in torch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -30,11 +31,9 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
     state_size: int
     candidate_size: int
     hidden_size: int
-    activation: Activation = "tanh"
+    activation: Activation = "relu"
     prior_index: int
     """Column of the candidates' features with the prior cost: an estimate of the cost, minus that of the cheapest allowed candidate."""
-    prior_scale: Annotated[float, msgspec.Meta(ge=1, le=1)] = 1.0
-    """Always 1.  It is here only because the digests of saved bundles include it."""
 
     def tensor_shapes(self) -> dict[str, tuple[int, ...]]:
         """Shapes of the scorer's float32 tensors, sorted by name."""
@@ -79,6 +78,7 @@ class ScoringNetwork:
         if len(candidates) != len(self._work[0]):
             self._work = self._allocate(len(candidates))
         first, second = self._work
+        candidates = _root(candidates)
         np.matmul(candidates, self._candidate_weight, out=first)
         np.add(first, state @ self._state_weight + self._state_bias, out=first)
         self._activation(first)
@@ -91,6 +91,7 @@ class ScoringNetwork:
 
     def logits_batch(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """Many observations: state [N, S], candidates [N, K, F], mask [N, K] -> logits [N, K]."""
+        candidates = _root(candidates)
         shared = state @ self._state_weight + self._state_bias
         first = candidates @ self._candidate_weight + shared[:, None, :]
         self._activation(first)
@@ -109,3 +110,8 @@ class ScoringNetwork:
     def _allocate(self, num_candidates: int) -> tuple[Float32, Float32]:
         shape = (num_candidates, self.shape.hidden_size)
         return np.empty(shape, np.float32), np.empty(shape, np.float32)
+
+
+def _root(values: Float32) -> Float32:
+    roots: Float32 = np.sqrt(np.abs(values))
+    return np.copysign(roots, values, out=roots)

@@ -2,9 +2,9 @@
 
 The cross-entropy method draws factors from a log-normal distribution, keeps the best quarter, and fits the distribution to them.  All
 factors of a round are simulated at once, on the same episodes.  At the end the result is compared on other episodes with factors 1, with
-factors 0, which are greedy, and with a very high price of the edge.  So the tuned rule is not worse than any of them,
+factors 0, which are greedy, and with high prices of the edge.  So the tuned rule is not worse than any of them,
 up to the error of the simulation.  Few rounds can stop far from the best factors, so single factors are then changed in large steps, as
-long as that clearly saves cost.
+long as that saves cost.
 
 Source: Rubinstein, "The cross-entropy method for combinatorial and continuous optimization", 1999.
 """
@@ -16,7 +16,6 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.agents.evaluation import is_clearly_less
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
@@ -32,8 +31,10 @@ _START: QueueFactors = (1.0, 0.5, 2.0)
 _SPREAD = 1.2
 """Standard deviation of the first round's logarithms."""
 
-_AVOIDS_EDGE: QueueFactors = (1.0, 0.3, 400.0)
-"""For old reports of the edge: its queue may have grown since, so the best price of the edge is far from where the search starts."""
+_AVOID_EDGE = ((3.0, 0.5, 40.0), (1.0, 0.3, 400.0))
+"""For an edge whose queue may grow before a request gets there.  Its best price is then far from where the search starts."""
+_LEAST_SAVING = 0.001
+"""Share of the cost that a step must save."""
 _STEPS = np.array([(1, 1, 1), (2, 1, 1), (1 / 2, 1, 1), (1, 3, 1), (1, 1 / 3, 1), (1, 1, 3), (1, 1, 1 / 3)])
 """Multipliers of the factors in a step.  The first changes nothing."""
 
@@ -49,7 +50,7 @@ class _Effort(msgspec.Struct, frozen=True):
     max_steps: int
 
 
-_FAST, _SLOW = _Effort(3, 24, 16, 64, 5), _Effort(2, 8, 2, 6, 0)
+_FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 """For the vectorised and the event-driven simulator."""
 
 
@@ -71,15 +72,14 @@ def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Deci
         costs = mean_costs(scenario, profile, decisions, np.exp(drawn), range(seed, seed + effort.num_episodes))
         best = drawn[costs.argsort()[: effort.num_factors // 4]]
         centre, spread, seed = best.mean(axis=0), best.std(axis=0), seed + effort.num_episodes
-    rivals = np.array([np.exp(centre), np.ones(3), np.zeros(3), _AVOIDS_EDGE])
+    rivals = np.array([np.exp(centre), np.ones(3), np.zeros(3), *_AVOID_EDGE])
     seeds = range(seed, seed + effort.num_final)
     found = rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()]
     for _ in range(effort.max_steps):
-        costs = _episode_costs(scenario, profile, decisions, found * _STEPS, seeds)
-        better = [index for index in costs.mean(axis=1).argsort() if is_clearly_less(costs[index], costs[0])]
-        if not better:
+        costs = mean_costs(scenario, profile, decisions, found * _STEPS, seeds)
+        if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
             break
-        found = found * _STEPS[better[0]]
+        found = found * _STEPS[costs.argmin()]
     device, uplink, edge = (float(f"{factor:.3g}") for factor in found)
     return device, uplink, edge
 
@@ -88,14 +88,6 @@ def mean_costs(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: Sequence[int]
 ) -> FloatArray:
     """Mean cost per request of the rule with each triple of `factors` [C, 3] on the episodes of `seeds`, [C]."""
-    means: FloatArray = _episode_costs(scenario, profile, decisions, factors, seeds).mean(axis=1)
-    return means
-
-
-def _episode_costs(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: Sequence[int]
-) -> np.ndarray:
-    """The same for each episode, [C, seeds]."""
     sim = batch_sim(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
     predictor, each = Predictor(sim.cost_model, np.float32), np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
     raw, cost = sim.reset(np.tile(seeds, len(factors))), np.zeros(sim.num_envs)
@@ -103,4 +95,5 @@ def _episode_costs(
         costs = predictor.cost_with_queues(predictor.run(raw), each)
         step = sim.step(np.where(predictor.allowed(raw).T, costs, np.inf).argmin(axis=0))
         cost, raw = cost + step.job_reward - step.reward, step.raw
-    return cost.reshape(len(factors), -1) / sim.num_requests
+    means: FloatArray = cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests
+    return means

@@ -1,6 +1,6 @@
 """Policies for stable-baselines3 that score candidate decisions with one small shared network.
 
-    logit_k = kappa * (net(state, candidate_k) - prior_cost_k)
+    logit_k = kappa * (net(state, candidate_k) - sqrt(prior_cost_k))
 
 The last layer of `net` is initialised to zero, so an untrained policy is the queue price (agents/heuristics/queue_price.py).  Training
 corrects its estimate of a decision's effect on later requests.  The input of `net` is physical features of a candidate, such as times and
@@ -29,6 +29,10 @@ from drlctl.agents.network import MASKED_LOGIT, Activation, Float32, NetworkShap
 
 ObsTensors = dict[str, Tensor]
 """{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32"""
+OUTPUT_GAIN = 0.3
+"""Factor on the last layer.  It sets how fast the corrections grow beside the prior."""
+LEAST_DEVIATION = 0.05
+"""Added to a feature's standard deviation, so that noise in a nearly constant one stays small."""
 
 
 class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,9 +40,9 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     hidden_size: int = 32
     value_size: int = 64
-    activation: Activation = "tanh"
+    activation: Activation = "relu"
     kappa: float = 8.0
-    """Initial logit per unit of prior cost.  The untrained policy explores less when kappa is larger."""
+    """Initial logit for a prior cost of 1.  The untrained policy explores less when kappa is larger."""
     prior_index: int
     """See NetworkShape."""
 
@@ -53,13 +57,49 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+class Standardiser(nn.Module):
+    """Gives features mean 0 and a standard deviation near 1.  It changes nothing before `fit`."""
+
+    mean: Tensor
+    gain: Tensor
+
+    def __init__(self, size: int) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(size))
+        self.register_buffer("gain", torch.ones(size))
+
+    def fit(self, samples: Tensor) -> None:
+        """`samples`: [n, size].  A constant feature is not enlarged, because it may vary on real nodes."""
+        deviation = samples.std(dim=0)
+        self.mean, self.gain = samples.mean(dim=0), torch.where(deviation > 1e-4, 1 / (deviation + LEAST_DEVIATION), 1.0)
+
+    def forward(self, features: Tensor) -> Tensor:
+        """The standardised features."""
+        return (features - self.mean) * self.gain
+
+
+def root(values: Tensor) -> Tensor:
+    """The square root with the argument's sign."""
+    return values * values.abs().add_(1e-30).rsqrt_()
+
+
+def standardise(policy: nn.Module, samples: ObsTensors) -> None:
+    """Fit the inputs of all networks of an untrained policy to typical observations."""
+    candidates = root(samples["candidates"][samples["mask"] != 0])
+    for module in policy.modules():
+        if isinstance(module, CandidateScorer | StateValue):
+            module.of_state.fit(samples["state"])
+            module.of_candidate.fit(candidates)
+
+
 class CandidateScorer(nn.Module):
     """Scores of all candidates, [N, K]; MASKED_LOGIT for those that are not allowed."""
 
     def __init__(self, shape: NetworkShape, kappa: float) -> None:
-        """`kappa` > 0 is the initial logit per unit of prior cost, and is learned, too."""
+        """`kappa` > 0 is the initial logit for a prior cost of 1, and is learned, too."""
         super().__init__()
         self.shape = shape
+        self.of_state, self.of_candidate = Standardiser(shape.state_size), Standardiser(shape.candidate_size)
         self.from_state = nn.Linear(shape.state_size, shape.hidden_size)
         self.from_candidate = nn.Linear(shape.candidate_size, shape.hidden_size, bias=False)
         self.hidden = nn.Linear(shape.hidden_size, shape.hidden_size)
@@ -71,46 +111,56 @@ class CandidateScorer(nn.Module):
     def _initialise(self) -> None:
         # The first layer is one Linear over (state, candidate), stored as two.
         joined = torch.empty(self.shape.hidden_size, self.shape.state_size + self.shape.candidate_size)
-        nn.init.orthogonal_(joined, gain=float(np.sqrt(2)))
+        nn.init.orthogonal_(joined, gain=0.7)
         with torch.no_grad():
             self.from_state.weight.copy_(joined[:, : self.shape.state_size])
             self.from_candidate.weight.copy_(joined[:, self.shape.state_size :])
         nn.init.zeros_(self.from_state.bias)
-        nn.init.orthogonal_(self.hidden.weight, gain=float(np.sqrt(2)))
+        nn.init.orthogonal_(self.hidden.weight, gain=0.7)
         nn.init.zeros_(self.hidden.bias)
         nn.init.zeros_(self.output.weight)
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K]."""
-        candidates = obs["candidates"]
-        first = self.activation(self.from_candidate(candidates) + self.from_state(obs["state"]).unsqueeze(1))
-        learned = self.output(self.activation(self.hidden(first))).squeeze(-1)
+        candidates, (state_weight, candidate_weight, bias) = root(obs["candidates"]), self._first_layer()
+        first = self.activation(candidates @ candidate_weight.T + (obs["state"] @ state_weight.T + bias).unsqueeze(1))
+        learned = OUTPUT_GAIN * self.output(self.activation(self.hidden(first))).squeeze(-1)
         prior = candidates[:, :, self.shape.prior_index]
         scores: Tensor = self.log_kappa.exp() * (learned - prior)
         return scores.masked_fill(obs["mask"] == 0, MASKED_LOGIT)
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Take over weights with the names of `arrays()`.  Kappa stays: the scorer ranks as they do, and explores as much as before."""
+        given = {name: torch.tensor(arrays[name]) for name in self.shape.tensor_shapes()}
         values = {
-            "from_candidate.weight": arrays["candidate_weight"],
-            "from_state.bias": arrays["state_bias"],
-            "from_state.weight": arrays["state_weight"],
-            "hidden.bias": arrays["hidden_bias"],
-            "hidden.weight": arrays["hidden_weight"],
-            "output.weight": arrays["output_weight"][None] / arrays["kappa"],
+            "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,
+            "from_state.bias": given["state_bias"] + self._at_means(given["state_weight"], given["candidate_weight"]),
+            "from_state.weight": given["state_weight"] / self.of_state.gain,
+            "hidden.bias": given["hidden_bias"],
+            "hidden.weight": given["hidden_weight"],
+            "output.weight": given["output_weight"][None] / (OUTPUT_GAIN * given["kappa"]),
         }
-        self.load_state_dict(self.state_dict() | {name: torch.tensor(value) for name, value in values.items()})
+        self.load_state_dict(self.state_dict() | values)
+
+    def _first_layer(self) -> tuple[Tensor, Tensor, Tensor]:
+        """Weights of state and candidate, and the bias, with the standardisation in them."""
+        state_weight, candidate_weight = self.from_state.weight * self.of_state.gain, self.from_candidate.weight * self.of_candidate.gain
+        return state_weight, candidate_weight, self.from_state.bias - self._at_means(state_weight, candidate_weight)
+
+    def _at_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
+        return state_weight @ self.of_state.mean + candidate_weight @ self.of_candidate.mean
 
     def arrays(self) -> dict[str, Float32]:
         """The weights by their names in `NetworkShape.tensor_shapes`."""
+        state_weight, candidate_weight, bias = self._first_layer()
         tensors = {
-            "candidate_weight": self.from_candidate.weight,
+            "candidate_weight": candidate_weight,
             "hidden_bias": self.hidden.bias,
             "hidden_weight": self.hidden.weight,
             "kappa": self.log_kappa.exp(),
-            "output_weight": self.log_kappa.exp() * self.output.weight.squeeze(0),
-            "state_bias": self.from_state.bias,
-            "state_weight": self.from_state.weight,
+            "output_weight": OUTPUT_GAIN * self.log_kappa.exp() * self.output.weight.squeeze(0),
+            "state_bias": bias,
+            "state_weight": state_weight,
         }
         return {name: tensor.detach().cpu().numpy().astype(np.float32) for name, tensor in tensors.items()}
 
@@ -121,8 +171,9 @@ class StateValue(nn.Module):
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
         super().__init__()
         self.prior_index = shape.prior_index
+        self.of_state, self.of_candidate = Standardiser(shape.state_size), Standardiser(shape.candidate_size)
         size = shape.state_size + 2 * shape.candidate_size
-        self.layers = nn.Sequential(nn.Linear(size, hidden_size), nn.Tanh(), nn.Linear(hidden_size, hidden_size), nn.Tanh())
+        self.layers = nn.Sequential(nn.Linear(size, hidden_size), nn.ReLU(), nn.Linear(hidden_size, hidden_size), nn.ReLU())
         self.output = nn.Linear(hidden_size, 1)
 
     def forward(self, obs: ObsTensors) -> Tensor:
@@ -132,7 +183,8 @@ class StateValue(nn.Module):
         of_best = candidates[torch.arange(len(best)), best]
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
-        value: Tensor = self.output(self.layers(torch.cat([obs["state"], of_best, mean], dim=1)))
+        inputs = [self.of_state(obs["state"]), self.of_candidate(root(of_best)), self.of_candidate(root(mean))]
+        value: Tensor = self.output(self.layers(torch.cat(inputs, dim=1)))
         return value
 
 
@@ -203,7 +255,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
 
 class ScoringQNetwork(QNetwork):
-    """Q(s, k) = value(s) + kappa * (net(s, candidate_k) - prior_cost_k) for allowed candidates."""
+    """Q(s, k) = value(s) + kappa * (net(s, candidate_k) - sqrt(prior_cost_k)) for allowed candidates."""
 
     def __init__(self, observation_space: spaces.Dict, action_space: spaces.Discrete, scoring: ScoringConfig, **kwargs: Any) -> None:
         super().__init__(observation_space, action_space, **kwargs)

@@ -14,7 +14,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.logger import Logger, configure
 
-from drlctl.agents.algorithms import ExploringDQN, make_dqn, make_ppo, scorer_of
+from drlctl.agents.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
 from drlctl.agents.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig
 from drlctl.agents.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
@@ -34,7 +34,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_size
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import event_driven_features, training_steps
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
@@ -103,10 +103,10 @@ def train(
     or `start` for other features, and OSError when writing fails.
     """
     torch.set_num_threads(1)
-    timesteps = timesteps or scenario.training.timesteps
+    timesteps = timesteps or training_steps(scenario)
     settings = config or (PPOConfig() if algo == "ppo" else DQNConfig())
     chosen = decisions or catalogued(scenario, profile).decisions
-    num_envs = num_envs or scenario.training.num_envs
+    num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
     if scenario.job is not None:
         check_groups(num_envs)
     num_held_out = num_held_out or (NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
@@ -179,6 +179,7 @@ def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: 
         network = msgspec.structs.replace(config.network, hidden_size=start.shape.hidden_size, activation=start.shape.activation)
         config = msgspec.structs.replace(config, network=network)
     agent = make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
+    fit_inputs(agent)
     if start is not None:
         if start.shape != (shape := scorer_of(agent).shape):
             raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")

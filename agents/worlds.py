@@ -7,67 +7,101 @@ the deadline, the median rate of the uplink relative to the time for an input, a
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
 from drlctl.agents.heuristics.generalist import common_objective
+from drlctl.agents.heuristics.selection import is_plain
+from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.model import allowed_decisions, build_cost_model
 from drlctl.envs.objective import Objective
 from drlctl.envs.pairing import Pair, pair
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.runtime.energy.model import RadioPower
+from drlctl.runtime.energy.radio_presets import RADIOS
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 
-NUM_REQUESTS = 200
-"""Requests in an episode."""
+NUM_CANDIDATES = 16
+"""Largest number of decisions in a world.  Fewer than usual make training faster, and the scorer works for any number."""
 
 
-def draw_world(profile: Profile, rng: np.random.Generator) -> Pair:
+class World(NamedTuple):
+    """A scenario, a profile that fits it, and the candidates."""
+
+    scenario: Scenario
+    profile: Profile
+    decisions: tuple[Decision, ...]
+
+
+def draw_world(profile: Profile, rng: np.random.Generator) -> World:
+    """A random world for a network like that of the profile.  Raises InvalidConfig if no decision can meet its deadline.
+
+    A third of the worlds have one variant and one exit, as most published tables do.  A fifth have no cloud.
+    """
+    scenario, changed = _draw_scenario(profile, rng)
+    decisions: Sequence[Decision] = allowed_decisions(changed, scenario)
+    if rng.random() < 1 / 3:
+        decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
+    if rng.random() < 1 / 5:
+        decisions = [each for each in decisions if each.cuts[1] == changed.end(each)]
+    return World(scenario, changed, build_catalogue(build_cost_model(changed, scenario, decisions), NUM_CANDIDATES, samples=1000).decisions)
+
+
+def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
     """A random scenario, and the profile with other times of stages, bytes at cuts and machines."""
 
     def between(low: float, high: float) -> float:
         return float(math.exp(rng.uniform(math.log(low), math.log(high))))
 
     changed = _other_network(profile, rng)
-    device_s = between(0.02, 0.4)
-    edge_s = device_s / between(2, 20)
-    deadline_s = device_s * between(1.2, 6)
-    input_bytes = changed.variants["fp32"].cut_bytes[0]
-    rate = input_bytes / (device_s * between(0.03, 2))
-    fast = ConstantRate(bytes_per_s=max(4 * rate, 1e6))
-    period_s = deadline_s * between(0.2, 1.5)
+    device_s = between(0.01, 1.0)
+    edge_s = device_s / between(1.5, 30)
+    deadline_s = device_s * (between(0.8, 8) if rng.random() < 0.9 else between(8, 200))
+    input_bytes = changed.input_bytes
+    rate = input_bytes / (device_s * between(0.02, 3))
+    fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
+    period_s = deadline_s * between(0.1, 1.5)
     cellular = CellularRate(
         median_bytes_per_s=rate,
-        sigma=rng.uniform(0, 1.2),
-        memory_s=deadline_s * between(3, 60),
-        fade_every_s=deadline_s * between(10, 100),
-        fade_s=deadline_s * between(0.5, 8),
-        fade_factor=rng.uniform(0.05, 0.6),
+        sigma=rng.uniform(0, 1.6),
+        memory_s=deadline_s * between(2, 80),
+        fade_every_s=deadline_s * between(15, 300),
+        fade_s=deadline_s * between(0.5, 20),
+        fade_factor=between(0.02, 1),
     )
+    trip_s = min(deadline_s, 8 * device_s)
     topology = Topology(
-        telemetry_period_s=max(period_s, 0.005),
+        telemetry_period_s=min(max(period_s, 0.005), 2.0),
+        radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))] if rng.random() < 0.1 else RadioPower(),
         device=TierConfig(full_model_s=device_s),
         edge=TierConfig(full_model_s=edge_s),
         cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
-        uplink=LinkConfig(delay_s=deadline_s * between(0.01, 0.12), jitter_s=deadline_s * 0.02, rate=cellular, down_rate=fast),
-        wan=LinkConfig(delay_s=deadline_s * between(0.02, 0.2), jitter_s=deadline_s * 0.02, rate=fast, down_rate=fast),
+        uplink=LinkConfig(delay_s=trip_s * between(0.005, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
+        wan=LinkConfig(delay_s=trip_s * between(0.02, 0.35), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
-    calm = between(0.2, 4) / device_s
-    burst, others = calm * between(1, 3), rng.uniform(0, 1.0) / edge_s
+    calm = between(0.2, 5) / max(device_s, deadline_s / 8)
+    burst, others = calm * between(1, 3), max(0.0, rng.uniform(-0.2, 0.9)) / max(edge_s, deadline_s / 100)
+    is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
     return pair(
         Scenario(
             name="random",
             model=profile.model,
             topology=topology,
             workload=WorkloadConfig(
-                num_requests=NUM_REQUESTS,
+                num_requests=int(between(80, 250)),
                 rate_per_s=calm,
                 burst_rate_per_s=burst,
                 calm_s=deadline_s * between(2, 20),
                 burst_s=deadline_s * between(1, 8),
                 deadline_s=deadline_s,
+                max_similarity=rng.uniform(0.4, 0.8) if is_private else 1.0,
             ),
             background=BackgroundConfig(
                 rate_per_s=others,
@@ -80,7 +114,7 @@ def draw_world(profile: Profile, rng: np.random.Generator) -> Pair:
                     latency_per_s=between(0.3, 3) / deadline_s,
                     miss=between(0.3, 3),
                     error=between(0.7, 5),
-                    energy_per_joule=between(0.02, 0.5),
+                    energy_per_joule=between(0.002, 0.04) / device_s,
                 ),
                 deadline_s,
             ),
@@ -90,7 +124,7 @@ def draw_world(profile: Profile, rng: np.random.Generator) -> Pair:
 
 
 def _other_network(profile: Profile, rng: np.random.Generator) -> Profile:
-    """The profile with random factors on the time of each stage, the bytes at each cut, and the errors of each exit."""
+    """The profile with random factors on the time of each stage and on the bytes at each cut."""
     stages, cuts = np.exp(rng.normal(0, 0.5, profile.num_stages)), np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
     variants = {name: _other_variant(info, stages, cuts) for name, info in profile.variants.items()}
     return msgspec.structs.replace(profile, variants=variants)

@@ -24,6 +24,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder, Features
 from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.scenario import load_scenario
+from drlctl.envs.simulation.supported import training_steps
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.messages import TauSpec
 from drlctl.workflows.profiling import ensure_pair
@@ -92,7 +93,7 @@ def main() -> None:
         choose, cost_model = network_chooser(bundle.network(), bundle.tau_network()), bundle.manifest.cost_model
         assert cost_model.job is not None
         learned = run_episodes(sim, choose, decided_tau(scenario.fit, cost_model.job.tau), cost_model)
-        print(f"-- training seed {seed}, {scenario.training.timesteps} steps in {time.perf_counter() - began_s:.0f} s")
+        print(f"-- training seed {seed}, {training_steps(scenario)} steps in {time.perf_counter() - began_s:.0f} s")
         print_row("learned", learned)
         for name, rule in rules.items():
             print_row(f"learned, {name}", run_episodes(sim, choose, rule, cost_model), learned)

@@ -9,7 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import JobView, Observation
+from drlctl.runtime.messages import JobView, Observation, Trends
+from drlctl.runtime.protocol.trends import next_trends
 
 JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
 """Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""
@@ -49,11 +50,22 @@ RAW_FIELDS = (
     "cloud_num_own",
     "edge_num_waiting",
     "cloud_num_waiting",
+    "uplink_overdue_s",
+    "radio_idle_s",
+    "neighbours_load",
+    "mean_neighbours_load",
+    "mean_edge_backlog_s",
+    "uplink_spread",
+    "mean_uplink_rate_bytes_per_s",
+    "mean_gap_s",
+    "recent_gap_s",
 )
 """Row order of `RawState.matrix`.  Rows that envs/cost/latency.py uses together are adjacent."""
 
 ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
+TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
+"""The rows of `Observation.trends`."""
 
 
 class _Row:
@@ -71,7 +83,7 @@ class _Row:
 
 
 class RawState:
-    """N observations as a float64 matrix [23, N], with an attribute for each row in RAW_FIELDS.
+    """N observations as a float64 matrix [fields, N], with an attribute for each row in RAW_FIELDS.
 
     `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
     `difficulty` is float64 [predicted exits, N], or None without difficulty prediction.
@@ -112,6 +124,15 @@ class RawState:
     cloud_num_own = _Row()
     edge_num_waiting = _Row()
     cloud_num_waiting = _Row()
+    uplink_overdue_s = _Row()
+    radio_idle_s = _Row()
+    neighbours_load = _Row()
+    mean_neighbours_load = _Row()
+    mean_edge_backlog_s = _Row()
+    uplink_spread = _Row()
+    mean_uplink_rate_bytes_per_s = _Row()
+    mean_gap_s = _Row()
+    recent_gap_s = _Row()
 
     def __init__(self, **fields: npt.ArrayLike) -> None:
         """All fields by name, as arrays [N] or scalars.  Raises TypeError for missing or unknown fields."""
@@ -131,7 +152,7 @@ class RawState:
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
     ) -> RawState:
-        """Use a matrix [23, N] with the rows RAW_FIELDS, without a copy."""
+        """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         raw = cls.__new__(cls)
         raw.matrix, raw.difficulty, raw.job, raw.loaded = matrix, difficulty, job, loaded
         raw.file_bytes, raw.max_similarity = file_bytes, max_similarity
@@ -202,6 +223,9 @@ def _values(observation: Observation) -> tuple[float, ...]:
     """The observation's numbers in RAW_FIELDS order."""
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
+    trends = observation.trends
+    if not trends.num_requests:
+        trends = next_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
     return (
         device.backlog_s,
         observation.arrival_rate_per_s,
@@ -226,7 +250,16 @@ def _values(observation: Observation) -> tuple[float, ...]:
         cloud.num_own,
         edge.num_waiting,
         cloud.num_waiting,
+        uplink.overdue_s,
+        observation.radio_idle_s,
+        observation.neighbours_load,
+        *trend_rows(trends),
     )
+
+
+def trend_rows(trends: Trends) -> tuple[float, ...]:
+    """The rows TREND_ROWS."""
+    return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
 
 
 def _loaded(observation: Observation) -> Loaded:

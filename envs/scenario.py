@@ -54,10 +54,10 @@ NO_TECHNIQUES = Techniques()
 class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The length of the agent's training, and its number of parallel environments."""
 
-    timesteps: AtLeastOne = 200_000
-    """Decisions that `drlctl train` trains the policy on, in the simulator."""
-    num_envs: AtLeastOne = 64
-    """Simulated environments that are stepped together during training."""
+    timesteps: AtLeastOne | None = None
+    """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, or 200,000 in the slower event-driven simulator."""
+    num_envs: AtLeastOne | None = None
+    """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 500,000 decisions."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -12,7 +12,9 @@ get the correction.  With n episodes and t = t(n - 1), the interval is
 Source: Johnson, "Modified t tests and confidence intervals for asymmetrical populations", Journal of the American Statistical
 Association, 1978.  Intervals of costs and of their ratios are computed on the logarithm.
 
-Policies that were trained several times have two levels: episodes and training seeds.  The squares of the half widths are added.
+Policies that were trained several times have two levels: episodes and training seeds.  A bootstrap that resamples both has the sum
+of their variances, apart from a small term for their interaction (Owen, "The pigeonhole bootstrap", Annals of Applied Statistics, 2007).
+That sum is computed here without drawing, and each level gets its own t, because a bootstrap's percentiles are too narrow for few seeds.
 
 Share of the intervals that contain the mean of a long simulation, for `congested` and `cellular`.  The least of seven policies, from a
 learned one to the cloud alone, in 4000 or more evaluations each:

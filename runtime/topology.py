@@ -226,10 +226,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                     f"{label}: EMULATED, {link.rate.describe()}, delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
                 )
         states = self.radio_power.radio_states
-        if states.promotion_s or states.tail_s:
+        if states.has_memory:
             lines.append(
                 f"radio: MODELLED with a promotion of {states.promotion_s:g} s and a tail of {states.tail_s:g} s after sending;"
-                " live requests pay for them, predictions leave them out"
+                " they cost energy but no time, and heartbeats do not wake the radio"
             )
         return lines
 

@@ -68,7 +68,7 @@ def generalist_network(cost_model: CostModel) -> Weights:
 def generalist_start(cost_model: CostModel) -> Weights:
     """The generalist's weights for costs in the units of this cost model, from which a training can start."""
     shape, arrays = generalist_network(cost_model)
-    factor = np.float32(_to_common(cost_model.objective, cost_model.deadline_s))
+    factor = np.float32(np.sqrt(_to_common(cost_model.objective, cost_model.deadline_s)))  # the network takes roots of costs
     scales = np.array([factor if field.unit == "cost" else 1 for field in candidate_fields(cost_model)], np.float32)
     return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": arrays["kappa"] * factor})
 

@@ -42,7 +42,7 @@ def command(
 ) -> None:
     """Run the device, edge and cloud of a scenario on this host.
 
-    The policy of the bundle decides each request, or your own.  Without one, the queue price does, or the device computes everything
+    The policy of the bundle decides each request, or your own.  Without one, the generalist does, or the device computes everything
     if the model has no profile.  The nodes run until Ctrl-C or SIGTERM, and a process that ends before is started again.
     `drlctl infer` finds them, and a live page shows them.  When they are ready, their addresses are printed as one JSON line, unless
     stdout is a terminal.
@@ -84,7 +84,7 @@ def command(
         served = bundle or (cost_model if policy or not controller else None)
         if served is not None:
             options = ["--http", http, "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
-            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "queue-price"), options))
+            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "generalist"), options))
             controller = str(daemon.ready["address"])
         with ProgressLine() as progress:
             system = stack.enter_context(
@@ -142,5 +142,5 @@ def _decider(bundle: Path | None, controller: str, has_profile: bool) -> str:
     if controller:
         return f"the controller at {controller}"
     if has_profile:
-        return "the queue price, a simple rule; train a policy with `drlctl train` and pass it with --bundle"
-    return "the device, which computes everything itself, because there is no profile; `drlctl profile` makes one, for a better rule"
+        return "the generalist, which comes with drlctl; train a policy for this scenario with `drlctl train` and pass it with --bundle"
+    return "the device, which computes everything itself, because there is no profile; `drlctl profile` makes one, for better decisions"

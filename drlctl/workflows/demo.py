@@ -17,7 +17,7 @@ from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.training import TrainResult, train
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import training_notice
+from drlctl.envs.simulation.supported import training_notice, training_steps
 from drlctl.experiments.comparison import Matchup
 from drlctl.experiments.evaluate import for_evaluation
 from drlctl.experiments.metrics import saving_text
@@ -72,7 +72,7 @@ class Steps:
 
 def quickened(scenario: Scenario) -> Scenario:
     """The scenario with little training and one short episode per policy, to see that it works."""
-    training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, scenario.training.timesteps))
+    training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, training_steps(scenario)))
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
     seeds = scenario.evaluation.seeds[:1]
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
@@ -142,7 +142,7 @@ def measure(steps: Steps, scenario: Scenario, nodes: RunningNodes, folder: RunFo
 
 def learn(steps: Steps, scenario: Scenario, profile: Profile, seed: int, folder: RunFolder) -> TrainResult:
     """Train a policy with PPO in the calibrated simulator; the best one so far is a bundle on disk."""
-    timesteps = scenario.training.timesteps
+    timesteps = training_steps(scenario)
     with steps.step("train", f"train in the simulator, {timesteps} decisions") as line:
         scenario = with_queue_factors(scenario, profile)
         result = train(scenario, profile, seed=seed, out_dir=folder.training, progress=training_progress(line, timesteps))

@@ -18,6 +18,7 @@ from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.training import train
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
+from drlctl.envs.simulation.supported import training_steps
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
@@ -90,7 +91,7 @@ class Learner:
         decisions = bundle.manifest.cost_model.decisions
         progress("fitting the simulator", 0.0)
         scenario, profile = fitted = refit(before, _of_busiest(requests))
-        timesteps, self._seed = self._timesteps or scenario.training.timesteps, self._seed + 1
+        timesteps, self._seed = self._timesteps or training_steps(scenario), self._seed + 1
         with tempfile.TemporaryDirectory(prefix="drlctl-") as scratch:
             result = train(
                 with_queue_factors(scenario, profile, decisions),

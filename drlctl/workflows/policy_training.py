@@ -11,6 +11,7 @@ from drlctl.agents.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.runfolder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
 from drlctl.agents.training import train
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.supported import training_steps
 from drlctl.experiments.terminal import Grid
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
@@ -61,7 +62,7 @@ def train_part(part: Part, progress: Progress) -> Trained:
         num_envs=training.num_envs,
         config=training.config,
         out_dir=folder,
-        progress=training_progress(progress, training.timesteps or training.scenario.training.timesteps),
+        progress=training_progress(progress, training.timesteps or training_steps(training.scenario)),
         resume=True,
         tensorboard=training.tensorboard,
     )

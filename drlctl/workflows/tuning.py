@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from optuna.trial import FrozenTrial
 
 RANGES: dict[Algorithm, dict[str, tuple[float, float]]] = {
-    "ppo": {"learning_rate": (3e-4, 1e-2), "entropy_coefficient": (1e-4, 0.05), "kappa": (5.0, 50.0)},
+    "ppo": {"learning_rate": (3e-4, 1e-2), "entropy_coefficient": (1e-4, 0.05), "kappa": (5.0, 30.0)},
     "dqn": {"learning_rate": (1e-4, 5e-3), "exploration_sharpness": (2.0, 40.0)},
 }
 """Settings that are drawn on a logarithmic scale, with their ranges."""
 CHOICES: dict[Algorithm, dict[str, tuple[float, ...]]] = {
-    "ppo": {"gamma": (0.9, 0.95, 0.97, 0.99), "gae_lambda": (0.3, 0.6, 0.9), "n_steps": (16, 32, 64, 128), "n_epochs": (2, 4, 8)},
+    "ppo": {"gamma": (0.9, 0.95, 0.97, 0.99), "gae_lambda": (0.4, 0.7, 0.9), "n_steps": (12, 24, 48, 96), "n_epochs": (1, 2, 4)},
     "dqn": {"gamma": (0.9, 0.95, 0.97, 0.99), "gradient_steps": (1, 2, 4), "target_update_interval": (1000, 4000, 16000)},
 }
 """Settings that have one of a few values."""

@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray
+from drlctl.runtime.protocol.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",
@@ -21,7 +22,7 @@ INPUTS = {
     "arrivals_uplink": "arrival_rate_per_s * uplink_pace * uplink_queue",
     "arrivals_pace": "arrival_rate_per_s * uplink_pace^2",
     "wan_queue": "seconds until the outstanding bytes have been sent on the wan",
-    "uplink_queue": "the same for the uplink",
+    "uplink_queue": "the same for the uplink, plus the time by which its next acknowledgement is late",
     "uplink_pace": "seconds per byte",
     "wan_pace": "seconds per byte",
     "cloud_left": "the cloud's reported backlog, whatever the report's age",
@@ -29,6 +30,9 @@ INPUTS = {
     **dict.fromkeys(RAW_FIELDS, "the raw field, clipped"),
     "uplink_log_rate": "ln(bytes per second)",
     "wan_log_rate": "ln(bytes per second)",
+    "mean_uplink_log_rate": "ln(bytes per second)",
+    "log_mean_gap": "ln(seconds)",
+    "log_recent_gap": "ln(seconds)",
 }
 """Rows of `Inputs` and their meanings."""
 INPUT = {name: index for index, name in enumerate(INPUTS)}
@@ -55,6 +59,8 @@ def _limits() -> tuple[FloatArray, FloatArray]:
     for name, row in ROW.items():
         if name.endswith("_rate_bytes_per_s"):
             low[row], high[row] = MIN_RATE_BYTES_PER_S, MAX_RATE
+        elif name.endswith("_gap_s"):
+            low[row], high[row] = LEAST_GAP_S, MAX_SECONDS
         elif name.endswith("_bytes"):
             high[row] = MAX_BYTES
         elif name.endswith("_s") and not name.endswith("_per_s"):
@@ -86,18 +92,23 @@ class Inputs:
         self._arrivals_edge_then_device = self._span("arrivals_edge", "arrivals_device")
         self._queue_then_pace = self._span("uplink_queue", "uplink_pace")
         self._arrivals_queue_then_pace = self._span("arrivals_uplink", "arrivals_pace")
+        self._uplink_queue, self._overdue = self["uplink_queue"], self["uplink_overdue_s"]
+        self._means = self._span("mean_uplink_rate_bytes_per_s", "recent_gap_s")
+        self._log_means = self._span("mean_uplink_log_rate", "log_recent_gap")
 
     def fill(self, matrix: FloatArray) -> None:
-        """Compute the rows from N raw states, `RawState.matrix` [23, N]."""
+        """Compute the rows from N raw states, `RawState.matrix` [fields, N]."""
         np.minimum(matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
         np.copyto(self._left, self._backlogs)
         np.reciprocal(self._rates, out=self._paces)
         np.multiply(self._outstanding, self._wan_then_uplink_pace, out=self._queues)
+        np.add(self._uplink_queue, self._overdue, out=self._uplink_queue)
         np.multiply(self._edge_then_device, self._arrivals, out=self._arrivals_edge_then_device)
         np.multiply(self._arrivals, self._uplink_pace, out=self._scratch)
         np.multiply(self._queue_then_pace, self._scratch, out=self._arrivals_queue_then_pace)
         np.log(self._rates, out=self._log_rates)
+        np.log(self._means, out=self._log_means)
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row of that name, [N]."""

@@ -23,6 +23,7 @@ over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A predicted miss ends at the deadline and counts as a wrong answer.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
+A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  Results are [N, D].
 """
@@ -42,13 +43,14 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.energy.model import request_energy_joules
+from drlctl.runtime.energy.radio import waking
 from drlctl.runtime.messages import Observation
 
 BoolArray = npt.NDArray[np.bool_]
 
-CHARGES = ("charged", "sending", "one", "miss", "error_change")
+CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 """The variables in which the expected quantities are linear: latency up to the deadline, sending time on the uplink, 1, predicted miss,
-and the difference between the error probability for this input and the average."""
+the difference between the error probability for this input and the average, and the joules of the radio's promotion and tail."""
 
 _BLOCK = 1 << 16
 """Approximate number of (state, decision) pairs that `predict` computes at once, to stay in the processor's cache."""
@@ -111,7 +113,8 @@ class Timeline:
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
         self.latency_s, self.wait_s, self.miss, self.cost = (self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost"))
         self.charged, self.sending, self.error_change = (self.rows[_AT[name]] for name in ("charged", "sending", "error_change"))
-        self.error_change[:] = 0.0
+        self.waking = self.rows[_AT["waking"]]
+        self.error_change[:] = self.waking[:] = 0.0
         self.charges = self.rows[_AT[CHARGES[0]] : _AT[CHARGES[-1]] + 1]
         self.charges_by_decision, self.cost_by_decision = self.charges.transpose(1, 0, 2), self.cost[:, None]
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
@@ -151,6 +154,10 @@ class Predictor:
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
         self._queue_prices = (cost_model.objective.latency_per_s * np.array(cost_model.queue_factors)).astype(dtype)
         self._without_uplink, self._without_wan = _without_links(cost_model)
+        states = cost_model.radio_power.radio_states
+        self._radio = states if states.has_memory and not cost_model.joules else None
+        self._radio_prices = (cost_model.objective.energy_per_joule * cost_model.mixture @ self.uses["uplink"]).astype(dtype)
+        """[D, 1] price of a joule of the radio, times the probability that the decision uses it."""
         self._exit_path_errors = ExitPathErrors(cost_model, self._dtype) if cost_model.difficulty else None
         self._exit_path_error = np.array(cost_model.expected_error, dtype)[:, None]
 
@@ -179,6 +186,10 @@ class Predictor:
         np.copyto(timeline.miss, timeline.late)
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         np.copyto(timeline.sending, timeline["uplink_s"])
+        if self._radio is not None:
+            until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
+            joules = waking(self._radio, timeline.inputs["radio_idle_s"])[1] + waking(self._radio, until_answer_s)[1]
+            np.multiply(self.uses["uplink"], joules, out=timeline.waking)
         if self._exit_path_errors is not None:
             timeline.error = self.exit_path_errors(raw)
             timeline.error_change[:] = 0.0 if timeline.error is None else (timeline.error - self._exit_path_error) * (1 - timeline.miss)
@@ -193,13 +204,19 @@ class Predictor:
     def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
+        Later requests profit from a radio that is awake.  So a request pays at most for the time from one request to the next.
         `factors` [3, N]: used in place of the cost model's `queue_factors`.
         """
+        cost = timeline.cost
+        if self._radio is not None:
+            idle_s = timeline.inputs["radio_idle_s"]
+            own_s = np.minimum(idle_s, timeline.inputs["recent_gap_s"])
+            cost = cost - self._radio_prices * (waking(self._radio, idle_s)[1] - waking(self._radio, own_s)[1])
         if factors is not None:
             prices = self.cost_model.objective.latency_per_s * factors
-            return timeline.cost + (prices[:, None] * timeline.imposed_s).sum(axis=0)
+            return cost + (prices[:, None] * timeline.imposed_s).sum(axis=0)
         later: FloatArray = self._queue_prices @ timeline.imposed_s.reshape(3, -1)
-        return timeline.cost + later.reshape(timeline.cost.shape)
+        return cost + later.reshape(cost.shape)
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
@@ -292,7 +309,7 @@ def _without_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
 
 def expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong answer."""
-    charged, sending, one, miss, error_change = np.eye(len(CHARGES))
+    charged, sending, one, miss, error_change, waking_joules = np.eye(len(CHARGES))
 
     def each(name: str) -> FloatArray:
         return np.array(getattr(cost_model, name))[:, None] * one
@@ -300,7 +317,7 @@ def expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     uplink_bytes, answered = each("uplink_bytes"), one - miss
     received_bytes = cost_model.result_bytes * uses_of(cost_model)["uplink"] * answered
     device = cost_model.compute_power, cost_model.radio_power
-    joules: Any = request_energy_joules(*device, each("device_s"), uplink_bytes, sending, received_bytes)
+    joules: Any = request_energy_joules(*device, each("device_s"), uplink_bytes, sending, received_bytes) + waking_joules
     if cost_model.joules:
         joules = each("joules")
     every = np.ones((cost_model.num_exit_paths, 1))

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
-from drlctl.envs.cost.latency import INPUT, INPUTS
+from drlctl.envs.cost.latency import INPUTS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
@@ -61,6 +61,15 @@ STATE_FIELDS = (
     Field("num_in_flight", "own unfinished requests", "16", 0, BOUND),
     Field("arrivals", "requests expected within T at the estimated arrival rate", "4", 0, BOUND),
     Field("deadline", "time the request has left", "T", 0, BOUND),
+    Field("uplink_overdue", "how late the uplink's next acknowledgement is", "T/8", 0, BOUND),
+    Field("uplink_trend", "ln(estimated rate / its recent mean)", "1", -BOUND, BOUND),
+    Field("uplink_spread", "recent mean of the rate's distance from its mean, divided by their sum", "1", 0, 1),
+    Field("log_gap", "ln(recent mean time between requests / T)", "2", -BOUND, BOUND),
+    Field("arrival_trend", "ln(recent mean time between requests / that of the last few)", "1", -BOUND, BOUND),
+    Field("mean_edge_backlog", "recent mean of the edge's reported work", "T", 0, BOUND),
+    Field("neighbours_load", "work that others offered to the edge between its last two heartbeats", "its capacity", 0, BOUND),
+    Field("mean_neighbours_load", "recent mean of that", "its capacity", 0, BOUND),
+    Field("radio_idle", "time since the radio's last transmission; above 1 it sleeps; 0 without a tail", "its tail", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
     Field(
@@ -141,18 +150,6 @@ class Features(NamedTuple):
 
 # ---------------------------------------------------------------- computation of the fields
 
-_STATE_SCALE = {
-    "uplink_log_rate": 0.5, "wan_log_rate": 0.5, "uplink_age_s": 0.5, "edge_reachable": 1.0, "cloud_reachable": 1.0,
-    "device_num_own": 1 / 8, "edge_num_own": 1 / 8, "edge_num_waiting": 1 / 16, "num_in_flight": 1 / 16,
-}  # fmt: skip
-"""Input row -> factor; 1/T for all others."""
-_STATE_INPUT = {
-    "device_backlog": "device_backlog_s", "edge_backlog": "edge_left", "cloud_backlog": "cloud_left",
-    "uplink_delay": "uplink_delay_s", "wan_delay": "wan_delay_s", "arrivals": "arrival_rate_per_s",
-    "uplink_age": "uplink_age_s", "edge_age": "edge_age_s", "cloud_age": "cloud_age_s", "deadline": "deadline_s",
-}  # fmt: skip
-"""State field -> input row, if their names differ."""
-
 _ROW = {"latency": "latency_s", "wait": "wait_s"}
 """Candidate field -> row of the timeline, if their names differ."""
 _BASIS = (*ROWS[ROWS.index("latency_s") :], "prior_cost", "slack")
@@ -170,16 +167,26 @@ _REACHABLE = slice(ROW["edge_reachable"], ROW["cloud_reachable"] + 1)
 
 
 def _state_matrix(cost_model: CostModel) -> Float32Array:
-    """[INPUTS, S]: every state field is one scaled input row, and the logarithmic rates are also shifted."""
-    matrix = np.zeros((len(INPUTS), len(STATE_FIELDS)), np.float32)
-    for column, field in enumerate(STATE_FIELDS):
-        name = _STATE_INPUT.get(field.name, field.name)
-        matrix[INPUT[name], column] = _STATE_SCALE.get(name, 1 / cost_model.deadline_s)
-        if name.endswith("_log_rate"):
-            matrix[INPUT["one"], column] = -_STATE_SCALE[name] * np.log(1e6)
-        if field.name == "arrivals":
-            matrix[INPUT[name], column] = cost_model.deadline_s / 4
-    return matrix
+    """[INPUTS, S]: every state field is linear in the input rows."""
+    row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
+    usual_s, tail_s = cost_model.deadline_s, cost_model.radio_power.radio_states.tail_s
+    times = ("device_backlog", "edge_backlog", "cloud_backlog", "uplink_delay", "wan_delay", "edge_age", "cloud_age", "deadline")
+    columns = {
+        **{name: row[f"{name}_s"] / usual_s for name in (*times, "mean_edge_backlog")},
+        **{name: row[name] / usual_s for name in ("uplink_queue", "wan_queue")},
+        **{name: (row[name] - np.log(1e6) * row["one"]) / 2 for name in ("uplink_log_rate", "wan_log_rate")},
+        **{name: row[name] for name in ("edge_reachable", "cloud_reachable", "uplink_spread", "neighbours_load", "mean_neighbours_load")},
+        **{name: row[name] / 8 for name in ("device_num_own", "edge_num_own")},
+        **{name: row[name] / 16 for name in ("edge_num_waiting", "num_in_flight")},
+        "uplink_age": row["uplink_age_s"] / 2,
+        "arrivals": row["arrival_rate_per_s"] * usual_s / 4,
+        "uplink_overdue": row["uplink_overdue_s"] * 8 / usual_s,
+        "uplink_trend": row["uplink_log_rate"] - row["mean_uplink_log_rate"],
+        "log_gap": (row["log_mean_gap"] - np.log(usual_s) * row["one"]) / 2,
+        "arrival_trend": row["log_mean_gap"] - row["log_recent_gap"],
+        "radio_idle": row["radio_idle_s"] * (1 / tail_s if tail_s else 0.0),
+    }
+    return np.stack([columns[field.name] for field in STATE_FIELDS], axis=1).astype(np.float32)
 
 
 def _candidate_matrix(model: CostModel) -> Float32Array:

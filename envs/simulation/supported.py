@@ -1,6 +1,6 @@
 """Features of a scenario that the simulators do not model.
 
-    vectorised     models queues, links, background load, codecs, exits, input difficulty and a training job
+    vectorised     models queues, links, background load, codecs, exits, input difficulty, the radio's tail and a training job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
@@ -28,6 +28,11 @@ def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
 def is_vectorised(scenario: Scenario) -> bool:
     """Whether the vectorised simulator models all that the event-driven one does."""
     return not event_driven_features(scenario) and not any(_not_vectorised(scenario))
+
+
+def training_steps(scenario: Scenario) -> int:
+    """Number of decisions to learn from: the scenario's own, or as many as its simulator takes a minute or two for."""
+    return scenario.training.timesteps or (200_000 if event_driven_features(scenario) else 1_000_000)
 
 
 def not_modelled(scenario: Scenario) -> tuple[str, ...]:
@@ -115,6 +120,3 @@ def _not_modelled_at_all(scenario: Scenario) -> Iterator[str]:
 def _not_vectorised(scenario: Scenario) -> Iterator[str]:
     if scenario.techniques.early_exit:
         yield "techniques.early_exit (simulated devices have each request's exit in advance, so their backlogs are exact)"
-    states = scenario.topology.radio_power.radio_states
-    if states.promotion_s or states.tail_s:
-        yield "radio (energy of promotion and tail states)"

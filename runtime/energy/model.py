@@ -57,6 +57,11 @@ class RadioStates(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def __post_init__(self) -> None:
         check_ranges(self)
 
+    @property
+    def has_memory(self) -> bool:
+        """Whether the energy of a transmission depends on the time since the last one."""
+        return self.promotion_s > 0 or self.tail_s > 0
+
 
 NO_STATES = RadioStates()
 

@@ -23,15 +23,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
-from drlctl.runtime.energy.model import RadioPower
+from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.errors import InvalidInput
 
 Direction = Literal["up", "down"]
 IDLE_SINCE_EVER = -math.inf
+LONGEST_IDLE_S = 1e3
+"""Longer times without a transmission count as this. It is longer than the tail of any radio."""
 
 
 class Transmission(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,13 +69,16 @@ def active_joules(power: RadioPower, transmission: Transmission) -> float:
 
 def step(power: RadioPower, free_at_s: float, transmission: Transmission) -> tuple[float, float]:
     """(when the radio is free after a transmission, its marginal energy in joules). `free_at_s`: when it was free before."""
-    states = power.radio_states
     start_s = max(transmission.at_s, free_at_s)
-    joules = active_joules(power, transmission) + states.tail_watts * min(states.tail_s, start_s - free_at_s)
-    if start_s > free_at_s + states.tail_s:
-        start_s += states.promotion_s
-        joules += states.promotion_watts * states.promotion_s
-    return start_s + transmission.duration_s, joules
+    promotion_s, joules = waking(power.radio_states, min(start_s - free_at_s, LONGEST_IDLE_S))
+    return start_s + promotion_s + transmission.duration_s, joules + active_joules(power, transmission)
+
+
+def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
+    """(seconds of promotion, marginal joules of promotion and tail) of a transmission `idle_s` after the last: finite floats or arrays."""
+    is_asleep = idle_s > states.tail_s
+    promotion_s, tail_s = is_asleep * states.promotion_s, is_asleep * states.tail_s + (1 - is_asleep) * idle_s
+    return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
 
 
 def shares_joules(power: RadioPower, transmissions: Iterable[Transmission]) -> list[float]:
@@ -113,6 +118,10 @@ class Radio:
     def restart(self) -> None:
         """Reset to idle, as at the start of an episode."""
         self._free_at_s = IDLE_SINCE_EVER
+
+    def idle_s(self, at_s: float) -> float:
+        """Time since the end of the last transmission; 0 during one, and for a radio without promotion and tail."""
+        return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S) if self.power.radio_states.has_memory else 0.0
 
     def transmit(self, transmission: Transmission) -> float:
         """The marginal energy of a transmission in joules. Call in the order of the transmissions."""

@@ -94,7 +94,7 @@ from drlctl.runtime.messages.secure_aggregation import (
     SealedShares,
     Survivors,
 )
-from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, TenantBacklog
+from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, TenantBacklog, Trends
 from drlctl.runtime.messages.training import (
     Contribution,
     Declined,
@@ -162,6 +162,7 @@ __all__ = [
     "MIN_HIDDEN",
     "Decision",
     "TenantBacklog",
+    "Trends",
     "NodeTelemetry",
     "NodeView",
     "LinkView",

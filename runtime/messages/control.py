@@ -26,6 +26,8 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     sequence: int
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...] = ()
+    others_load: NotNegative = 0.0
+    """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -8,8 +8,10 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages.common import (
     INF,
     MAX_NAME_CHARS,
+    Count,
     DecidedBy,
     Fraction,
+    NotNegative,
     Reused,
     Status,
     Tier,
@@ -132,6 +134,8 @@ class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tru
     request_id: int
     client: int = 0
     """As in Work."""
+    queue: tuple[NotNegative, Count] | None = None
+    """The node's backlog in seconds and its number of waiting jobs, with this work. None in training jobs."""
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -45,7 +45,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     num_own: int
     """Unfinished requests of this device whose decisions give the node something to compute."""
     age_s: NotNegative
-    """Age of the report; 0 for the device itself."""
+    """Age of the report, which comes with heartbeats and acknowledgements; 0 for the device itself."""
     reachable: bool = True
     loaded: tuple[str, ...] = ()
     """Variants in memory, as in NodeTelemetry. The node loads or fetches others when a request first needs them."""
@@ -62,6 +62,25 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes that decisions send over this link and that are not acknowledged yet."""
     age_s: NotNegative
     """Time since the last measurement of the rate."""
+    overdue_s: NotNegative = 0.0
+    """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
+
+
+class Trends(msgspec.Struct, frozen=True, kw_only=True):
+    """Moving averages over the device's last 32 or so requests, this one included (runtime/protocol/trends.py)."""
+
+    num_requests: Count = 0
+    """Requests so far; 0 if the trends are unknown."""
+    gap_s: NotNegative = 0.0
+    """Time between two requests."""
+    recent_gap_s: NotNegative = 0.0
+    """The same for the last four or so. It is shorter than `gap_s` when a burst begins."""
+    uplink_bytes_per_s: NotNegative = 0.0
+    uplink_spread: Fraction = 0.0
+    """How much the uplink's rate varies: |rate - mean| / (rate + mean)."""
+    edge_backlog_s: NotNegative = 0.0
+    neighbours_load: NotNegative = 0.0
+    """See `Observation.neighbours_load`."""
 
 
 class JobView(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,6 +130,11 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """device, edge, cloud"""
     links: tuple[LinkView, LinkView]
     """uplink (device to edge), wan (edge to cloud)"""
+    neighbours_load: NotNegative = 0.0
+    """Seconds of work per second that others offered to the edge between its last two heartbeats. Above 1 its queue grows."""
+    radio_idle_s: NotNegative = 0.0
+    """Time since the radio last transmitted a request or an answer; 0 if it has neither promotion nor tail (runtime/energy/radio.py)."""
+    trends: Trends = Trends()
     file_bytes: Count = 0
     """Size of the input if it is a picture file; 0 if it is tensors."""
     max_similarity: Fraction = 1.0

@@ -56,6 +56,7 @@ from drlctl.runtime.messages import (
     StatusReport,
     Submit,
     Tier,
+    Trends,
     Work,
     client_of,
     local_id,
@@ -74,6 +75,7 @@ from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.model_memory import ModelMemory
 from drlctl.runtime.protocol.streams import StreamAnswer, StreamName, Streams
 from drlctl.runtime.protocol.task import NOTHING, DeviceTask, Task, breakdown_of
+from drlctl.runtime.protocol.trends import next_trends
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, unpack
 from drlctl.runtime.transport.frames import to_frames
 
@@ -143,6 +145,7 @@ class DeviceMachine(NodeMachine):
         """Answers in a row that each controller has missed."""
         self._asked: list[tuple[float, int]] = []
         self._arrivals_per_s, self._last_arrival_s = 0.0, -math.inf
+        self._trends, self._trends_at_s = Trends(), 0.0
         self._ended = EndedRequests()
         self._reader: ReportReader | None = fallback if isinstance(fallback, ReportReader) else None
         self._feedback = Feedback() if controller or self._reader is not None else None
@@ -303,6 +306,7 @@ class DeviceMachine(NodeMachine):
 
     def _ask(self, task: DeviceTask, observation: Observation, at_s: float) -> list[Instruction]:
         task.observation, task.asked_at_s = observation, at_s
+        self._trends, self._trends_at_s = observation.trends, at_s
         controller = self._controller_of(task.request_id)
         if not controller:
             if self._deciding_client(task.request_id) is None:
@@ -436,7 +440,9 @@ class DeviceMachine(NodeMachine):
         """The observation on which a policy decides this request."""
         uplink_bytes, wan_bytes = self._committed_bytes()
         links: tuple[LinkView, ...] = self._up.link_views(at_s, uplink_bytes) if self._up is not None else ()
-        wan = links[1] if len(links) > 1 else UNKNOWN_LINK
+        uplink, wan = (*links, UNKNOWN_LINK, UNKNOWN_LINK)[:2]
+        nodes, neighbours_load = self._node_views(task, at_s), self._up.others_load if self._up is not None else 0.0
+        gap_s = max(0.0, at_s - self._trends_at_s) if self._trends.num_requests else task.deadline_s
         client = self._clients.get(client_of(task.request_id))
         return Observation(
             request_id=task.request_id,
@@ -445,11 +451,14 @@ class DeviceMachine(NodeMachine):
             deadline_s=max(0.0, task.expires_at_s - at_s),
             num_in_flight=len(self._tasks) - (task.request_id in self._tasks),
             arrival_rate_per_s=self._arrivals_per_s,
-            nodes=self._node_views(task, at_s),
+            nodes=nodes,
             links=(
-                links[0] if links else UNKNOWN_LINK,
+                uplink,
                 LinkView(rate_bytes_per_s=wan.rate_bytes_per_s, delay_s=wan.delay_s, outstanding_bytes=wan_bytes, age_s=wan.age_s),
             ),
+            neighbours_load=neighbours_load,
+            radio_idle_s=self._radio.idle_s(at_s),
+            trends=next_trends(self._trends, gap_s, uplink.rate_bytes_per_s, nodes[1].backlog_s, neighbours_load),
             file_bytes=task.file_bytes,
             max_similarity=task.max_similarity,
             difficulty=task.difficulty,
@@ -678,6 +687,7 @@ class DeviceMachine(NodeMachine):
     def _reset_shared_state(self) -> list[Instruction]:
         self._payloads = PayloadSizes(self.models)
         self._radio.restart()
+        self._trends = Trends()
         self._arrivals_per_s, self._last_arrival_s = 0.0, -math.inf
         return super()._reset_shared_state()
 

@@ -249,7 +249,8 @@ class NodeMachine:
                 return self._on_work(event, work)
             case "down", Ping(sequence=sequence, beside=beside):
                 self._down.is_node(event.peer, event.at_s, beside)
-                return [self._down.control(event.peer, self._self_report.pong(sequence, event.at_s), event.at_s)]
+                load = self._down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
+                return [self._down.control(event.peer, self._self_report.pong(sequence, event.at_s, load), event.at_s)]
             case "down", Leaving():
                 self._on_left(event.peer, event.at_s)
                 return []
@@ -281,7 +282,7 @@ class NodeMachine:
         """Handle an answer from the node above."""
         match message:
             case Ack(request_id=request_id, client=client):
-                return self._on_ack(local_id(client, request_id), event.at_s)
+                return self._on_ack(local_id(client, request_id), message.queue, event.at_s)
             case Result():
                 return self._on_result(event, message)
             case Failure():
@@ -309,11 +310,14 @@ class NodeMachine:
 
     def _on_work(self, event: Received, work: Work) -> list[Instruction]:
         request_id = local_id(self._client(event, work.client).number, work.request_id)
-        ack = Ack(request_id=work.request_id, client=work.client)
-        out: list[Instruction] = [self._down.control(event.peer, ack, event.at_s, request_id)]
+        out = self._take_work(event, work, request_id)
+        ack = Ack(request_id=work.request_id, client=work.client, queue=self._scheduler.queue(event.at_s))
+        return [self._down.control(event.peer, ack, event.at_s, request_id), *out]
+
+    def _take_work(self, event: Received, work: Work, request_id: int) -> list[Instruction]:
         if request_id in self._tasks:
             self.counters["duplicates"] += 1
-            return out  # a repeated request
+            return []  # a repeated request
         task = Task(
             request_id=request_id,
             client=work.client,
@@ -331,11 +335,12 @@ class NodeMachine:
             self._check_work(work.decision, work.stage, event.payload)
         except InvalidInput as exc:
             self.counters["bad_input"] += 1
-            return [*out, self._failure_down(task, "bad_input", str(exc), event.at_s)]
+            return [self._failure_down(task, "bad_input", str(exc), event.at_s)]
+        self._down.count_work(event.peer, self._scheduler.paced_s(work.decision, event.at_s))
         self._accept(task)
         if self._cache.in_use and not task.fresh:
-            return [*out, self._cache.inspect(task, work.stage, self.identity.slowdown)]
-        return [*out, *self._advance(task, work.decision, event.at_s)]
+            return [self._cache.inspect(task, work.stage, self.identity.slowdown)]
+        return self._advance(task, work.decision, event.at_s)
 
     def _check_work(self, decision: Decision, stage: int, payload: Payload) -> None:
         """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
@@ -347,9 +352,9 @@ class NodeMachine:
             raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
         manifest.check_tensors(decision.variant, stage, payload.specs)
 
-    def _on_ack(self, request_id: int, at_s: float) -> list[Instruction]:
+    def _on_ack(self, request_id: int, queue: tuple[float, int] | None, at_s: float) -> list[Instruction]:
         if self._up is not None:
-            self._up.on_ack(request_id, at_s)
+            self._up.on_ack(request_id, at_s, queue)
         return []
 
     def _on_result(self, event: Received, result: Result) -> list[Instruction]:

@@ -65,6 +65,10 @@ class Connection:
         self._nodes: tuple[NodeTelemetry, ...] = ()
         self._links: tuple[LinkView, ...] = ()
         self._pong_at_s = 0.0
+        self._acknowledged: tuple[float, int, float] | None = None
+        """Backlog, number of waiting jobs and time of the last acknowledgement, if that is newer than the last Pong."""
+        self.others_load = 0.0
+        """As in the last Pong."""
         self._heard_at_s: float | None = None
         """None while the node is unreachable."""
         self._leaving: Literal["no", "yes", "released"] = "no"
@@ -83,7 +87,7 @@ class Connection:
 
     def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
         """Take work before the first heartbeat, because the node has just reported this in another way."""
-        self._nodes, self._links, self._pong_at_s = pong.nodes, pong.links, at_s
+        self._store(pong, at_s)
         if self._link is not None:  # the report has skipped the emulated delay
             round_trip_s += 2 * (self._link.control_arrives_at_s(at_s) - at_s)
         self.estimator.on_pong(round_trip_s)
@@ -275,14 +279,20 @@ class Connection:
         sent_at_s = self._pinged.pop(pong.sequence, None)
         if sent_at_s is not None:
             self.estimator.on_pong(at_s - sent_at_s)
-        self._nodes, self._links, self._pong_at_s = pong.nodes, pong.links, at_s
+        self._store(pong, at_s)
         if sent_at_s is not None:
             return False
         self.on_ack(-pong.sequence, at_s)
         return True
 
-    def on_ack(self, transfer_id: int, at_s: float) -> None:
-        """The node received the payload."""
+    def _store(self, pong: Pong, at_s: float) -> None:
+        self._nodes, self._links, self._pong_at_s = pong.nodes, pong.links, at_s
+        self.others_load, self._acknowledged = pong.others_load, None
+
+    def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
+        """The node received the payload. `queue` as in Ack."""
+        if queue is not None:
+            self._acknowledged = (*queue, at_s)
         transfer = self._on_the_way.pop(transfer_id, None)
         if transfer is not None:
             self._lag.add(at_s - transfer.acknowledged_at_s, at_s)
@@ -324,7 +334,12 @@ class Connection:
         if not self.takes_work(at_s):
             return ()
         extra_s = at_s - self._pong_at_s + self.estimator.delay_s
-        return tuple(msgspec.structs.replace(node, age_s=node.age_s + extra_s) for node in self._nodes)
+        nodes = [msgspec.structs.replace(node, age_s=node.age_s + extra_s) for node in self._nodes]
+        if nodes and self._acknowledged is not None:
+            backlog_s, num_waiting, acknowledged_at_s = self._acknowledged
+            age_s = max(0.0, at_s - acknowledged_at_s) + self.estimator.delay_s
+            nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
+        return tuple(nodes)
 
     @property
     def delays_s(self) -> tuple[float, ...]:
@@ -347,6 +362,7 @@ class Connection:
             delay_s=self.estimator.delay_s,
             outstanding_bytes=outstanding_bytes,
             age_s=self.estimator.age_s(at_s),
+            overdue_s=self.estimator.overdue_s(at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimator.delay_s
         above = tuple(
@@ -366,6 +382,8 @@ class Connection:
 
 PRESENT_S = 1.0
 """A node that will stop waits this long after the last ping of a node below."""
+SHORTEST_COUNT_S = 0.004
+"""Heartbeats that are closer than this were held up together. The time between them is too short to measure a load."""
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
 
@@ -375,6 +393,10 @@ class _Node:
     link: EmulatedLink | None
     beside: bool
     pinged_at_s: float
+    counted_at_s: float
+    counted_s: float
+    """The part of all offered work that is its own, or came before `counted_at_s`."""
+    others_load: float = 0.0
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
@@ -388,6 +410,8 @@ class Downstream:
     def __init__(self, make_link: Callable[[], EmulatedLink] | None, make_beside: Callable[[], EmulatedLink] | None = None) -> None:
         self._make_link, self._make_beside = make_link, make_beside
         self._nodes: dict[bytes, _Node] = {}
+        self._offered_s = 0.0
+        """Expected seconds of all work so far."""
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
 
@@ -403,7 +427,21 @@ class Downstream:
         link = make_link() if make_link is not None else None
         if link is not None:
             link.restart(*self._episode)
-        self._nodes[peer] = _Node(link, beside, at_s)
+        self._nodes[peer] = _Node(link, beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s)
+
+    def count_work(self, peer: bytes, work_s: float) -> None:
+        """A node or a client has offered work of this expected duration."""
+        self._offered_s += work_s
+        if peer in self._nodes:
+            self._nodes[peer].counted_s += work_s
+
+    def others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
+        """The value for the Pong to a registered node. A probe follows a heartbeat at once, so it gets the same value."""
+        node = self._nodes[peer]
+        if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT_S:
+            node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)
+            node.counted_at_s, node.counted_s = at_s, self._offered_s
+        return node.others_load
 
     def leave(self, at_s: float) -> list[Send]:
         """Tell all nodes that this one will stop."""

@@ -127,6 +127,14 @@ class Scheduler:
         """Expected seconds until all accepted work is done."""
         return self._queue.backlog_s(at_s)
 
+    def queue(self, at_s: float) -> tuple[float, int]:
+        """The backlog in seconds, and the number of waiting jobs without one that is about to start."""
+        return self.backlog_s(at_s), self.num_waiting - self.may_start
+
+    def paced_s(self, decision: Decision, at_s: float) -> float:
+        """`expected_s` at the pace of the latest computations."""
+        return self.pace.expected(at_s) * self.expected_s(decision)
+
     def expected_s(self, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""
         return self._identity.slowdown * self._models.of(decision).expected_s(decision, self._identity.tier)

@@ -50,10 +50,10 @@ class StatusReporter:
         )
         return (own, *(self._up.telemetry(at_s) if self._up is not None else ()))
 
-    def pong(self, sequence: int, at_s: float) -> Pong:
+    def pong(self, sequence: int, at_s: float, others_load: float = 0.0) -> Pong:
         """The answer to the ping with this number."""
         links = self._up.link_views(at_s) if self._up is not None else ()
-        return Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links)
+        return Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load)
 
     def status(self, request_id: int, at_s: float, counters: Mapping[str, int], stopping: bool) -> StatusReport:
         """The node's status. `counters` are those of the node and its parts."""

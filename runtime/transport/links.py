@@ -209,6 +209,13 @@ class LinkEstimator:
         self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
         self.measured_at_s, self.is_current, self._last = at_s, is_current, (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
 
+    def overdue_s(self, at_s: float) -> float:
+        """How late the acknowledgement of the oldest payload is by the estimates; 0 without payloads."""
+        if not self._sent:
+            return 0.0
+        sent_at_s, num_bytes, _ = next(iter(self._sent.values()))
+        return max(0.0, at_s - max(sent_at_s + 2 * self.delay_s, self.acknowledged_at_s) - num_bytes / self.rate_bytes_per_s)
+
     def least_sending_s(self, num_bytes: int) -> float:
         """Least seconds to send a payload: those of the last measured one if it was smaller, because small ones seem to be slow."""
         _, last_bytes, last_s = self._last

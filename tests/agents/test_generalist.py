@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import msgspec
 import numpy as np
 import pytest
@@ -12,36 +14,41 @@ from drlctl.agents.heuristics.generalist import COST_OF_MISS, Generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.mixed_env import MixedEnv
 from drlctl.agents.request_env import RequestEnv
+from drlctl.agents.worlds import World
 from drlctl.envs.cost.catalogue import MAX_DECISIONS, catalogued, sample_states
 from drlctl.envs.make import resolve, shipped_profile
 from drlctl.envs.vector_env import OffloadVectorEnv
 
-WORLDS = draw_worlds([shipped_profile("digits-cnn")], 3, first_seed=0)
+
+def first_worlds() -> list[World]:
+    return [each.world for each in itertools.islice(draw_worlds([shipped_profile("digits-cnn")], first_seed=0), 3)]
+
+
+WORLDS = first_worlds()
 
 
 def test_worlds_depend_only_on_their_seed() -> None:
     """The same seed gives the same world, and others differ in machines, links and load."""
-    again = draw_worlds([shipped_profile("digits-cnn")], 3, first_seed=0)
-    assert msgspec.json.encode(again) == msgspec.json.encode(WORLDS)
+    assert msgspec.json.encode(first_worlds()) == msgspec.json.encode(WORLDS)
     assert len({world.scenario.workload.deadline_s for world in WORLDS}) == 3
 
 
 def test_costs_have_common_units() -> None:
     """In every world a missed request costs the same, apart from its energy."""
-    for scenario, _ in WORLDS:
+    for scenario, *_ in WORLDS:
         prices = scenario.objective
         assert prices.latency_per_s * scenario.workload.deadline_s + prices.miss + prices.error == pytest.approx(COST_OF_MISS)
 
 
 def test_a_mixed_environment_joins_its_parts() -> None:
-    """Each part's observations and rewards are those of the part alone, and missing candidates are masked."""
+    """Each part's observations and rewards are those of the part alone, missing candidates are masked, and ended parts go."""
 
     def make(number: int) -> RequestEnv:
-        scenario, profile = WORLDS[number]
+        scenario, profile, _ = WORLDS[number]
         env = OffloadVectorEnv(scenario, profile, 2, pool_size=2)
         return RequestEnv(env, env.cost_model)
 
-    mixed, alone = MixedEnv([make(0), make(1)]), make(1)
+    mixed, alone = MixedEnv(map(make, itertools.cycle(range(3))), 2, MAX_DECISIONS), make(1)
     joined, _ = mixed.reset(seed=5)
     separate, _ = alone.reset(seed=6)
     for _ in range(3):
@@ -52,6 +59,10 @@ def test_a_mixed_environment_joins_its_parts() -> None:
         joined, rewards, *_ = mixed.step(np.zeros(4, np.int64))
         separate, expected, *_ = alone.step(np.zeros(2, np.int64))
         np.testing.assert_array_equal(rewards[2:], expected)
+    first = list(mixed.envs)
+    while not (ended := mixed.step(np.zeros(4, np.int64))[2]).any():
+        assert mixed.envs == first
+    assert [now is not before for now, before in zip(mixed.envs, first, strict=True)] == ended[::2].tolist()
 
 
 def test_prices_in_other_units_change_no_decision() -> None:

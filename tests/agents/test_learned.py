@@ -27,7 +27,7 @@ def test_deployed_and_trained_network_decide_alike_on_recorded_observations() ->
     """On 10,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
     bundle = make_bundle(seed=5)
     scorer = CandidateScorer(bundle.manifest.network, kappa=float(bundle.arrays["kappa"]))
-    _load_arrays(scorer, bundle.arrays)
+    scorer.load(bundle.arrays)
     policy = BundlePolicy(bundle)
     _, cost_model = cost_models()
     observations = record_observations(NUM_RECORDED)
@@ -42,16 +42,6 @@ def test_deployed_and_trained_network_decide_alike_on_recorded_observations() ->
     assert len(rows) <= NUM_RECORDED // 1000
     assert (gaps <= 1e-4 * np.abs(scores[rows]).max(axis=1, initial=1.0)).all()
     assert len(set(decided.tolist())) > 3, "the comparison would be trivial"
-
-
-def _load_arrays(scorer: CandidateScorer, arrays: dict[str, np.ndarray]) -> None:
-    with torch.no_grad():
-        scorer.from_state.weight.copy_(torch.as_tensor(arrays["state_weight"]))
-        scorer.from_state.bias.copy_(torch.as_tensor(arrays["state_bias"]))
-        scorer.from_candidate.weight.copy_(torch.as_tensor(arrays["candidate_weight"]))
-        scorer.hidden.weight.copy_(torch.as_tensor(arrays["hidden_weight"]))
-        scorer.hidden.bias.copy_(torch.as_tensor(arrays["hidden_bias"]))
-        scorer.output.weight.copy_(torch.as_tensor(arrays["output_weight"] / arrays["kappa"])[None])
 
 
 def test_deciding_imports_neither_torch_nor_stable_baselines3(tmp_path: Path) -> None:

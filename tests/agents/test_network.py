@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from drlctl.agents.network import MASKED_LOGIT, NetworkShape, ScoringNetwork
-from drlctl.agents.scoring import CandidateScorer
+from drlctl.agents.scoring import CandidateScorer, standardise
 
 
 def _scorer(activation: str, seed: int = 0) -> CandidateScorer:
@@ -59,13 +59,25 @@ def test_masked_candidates_are_never_best() -> None:
 
 
 def test_an_untrained_scorer_ranks_by_prior_cost() -> None:
-    """An untrained network's scores are -kappa times the prior cost."""
+    """An untrained network's scores are -kappa times the root of the prior cost."""
     shape = NetworkShape(state_size=11, candidate_size=9, hidden_size=32, prior_index=4)
     scorer = CandidateScorer(shape, kappa=3.0)
     features = _features(np.random.default_rng(3), 100)
     features["mask"][:] = 1
+    features["candidates"] **= 2
     logits = ScoringNetwork(shape, scorer.arrays()).logits_batch(features["state"], features["candidates"], features["mask"])
-    np.testing.assert_allclose(logits, -3.0 * features["candidates"][:, :, 4], rtol=1e-5)
+    np.testing.assert_allclose(logits, -3.0 * np.sqrt(features["candidates"][:, :, 4]), rtol=1e-5)
+
+
+def test_weights_mean_the_same_under_any_standardisation() -> None:
+    """A scorer that was fitted to other inputs scores as the one whose weights it loads."""
+    features = {name: torch.as_tensor(array) for name, array in _features(np.random.default_rng(4), 200).items()}
+    first, second = _scorer("relu"), _scorer("relu")
+    standardise(first, features | {"state": 3 * features["state"] + 1})
+    standardise(second, features | {"candidates": features["candidates"] / 5 - 2})
+    assert not torch.allclose(first(features), second(features), atol=0.1)
+    second.load(first.arrays())
+    torch.testing.assert_close(first(features), second(features), rtol=1e-4, atol=1e-4)
 
 
 def test_the_number_of_candidates_may_change() -> None:

@@ -30,13 +30,13 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
     assert costs[0] < costs[1:].min()
 
 
-def test_old_reports_make_the_edge_dear() -> None:
-    """If the edge reports its queue once a second, the tuned rule hardly uses it, and that costs much less than the usual factors."""
-    scenario, profile = _congested(telemetry_period_s=1.0)
-    tuned = tuned_factors(scenario, profile)
-    costs = mean_costs(scenario, profile, catalogued(scenario, profile).decisions, np.array([tuned, USUAL_QUEUE_FACTORS]), range(64))
-    assert tuned[2] > 100
-    assert costs[0] < 0.9 * costs[1]
+def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
+    """They report the edge's queue, so the rule costs hardly more with one heartbeat a second than with five."""
+    costs = [
+        mean_costs(*each, catalogued(*each).decisions, np.array([USUAL_QUEUE_FACTORS]), range(64))[0]
+        for each in (_congested(telemetry_period_s=1.0), _congested(telemetry_period_s=0.2))
+    ]
+    assert costs[0] < 1.1 * costs[1]
 
 
 def test_factors_far_from_the_start_are_found() -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS, RawState
-from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation
+from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation, Trends
 
 _COUNTS = ("num_rounds", "tau", "num_steps")
 
@@ -43,6 +43,17 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
             _node(value, "cloud", cloud_loaded),
         ),
         links=(_link(value, "uplink"), _link(value, "wan")),
+        neighbours_load=value["neighbours_load"],
+        radio_idle_s=value["radio_idle_s"],
+        trends=Trends(
+            num_requests=request_id + 1,
+            gap_s=value["mean_gap_s"],
+            recent_gap_s=value["recent_gap_s"],
+            uplink_bytes_per_s=value["mean_uplink_rate_bytes_per_s"],
+            uplink_spread=value["uplink_spread"],
+            edge_backlog_s=value["mean_edge_backlog_s"],
+            neighbours_load=value["mean_neighbours_load"],
+        ),
         difficulty=tuple(raw.difficulty[:, index].tolist()) if raw.difficulty is not None else (),
         job=job_view(raw.job, index) if raw.job is not None else None,
     )
@@ -65,4 +76,5 @@ def _link(value: dict[str, float], link: str) -> LinkView:
         delay_s=value[f"{link}_delay_s"],
         outstanding_bytes=value[f"{link}_outstanding_bytes"],
         age_s=value[f"{link}_age_s"],
+        overdue_s=value.get(f"{link}_overdue_s", 0.0),
     )

@@ -10,7 +10,7 @@ from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.difficulty import to_levels
-from drlctl.runtime.messages import LinkView, NodeView, Observation
+from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
     DifficultyProfile,
@@ -210,7 +210,7 @@ def make_observation(**changes: object) -> Observation:
     """
     nodes = {tier: {"backlog_s": 0.0, "num_waiting": 0, "num_own": 0, "age_s": 0.0, "reachable": True} for tier in _SPEED}
     links = {
-        "uplink": {"rate_bytes_per_s": 400_000.0, "delay_s": 0.010, "outstanding_bytes": 0.0, "age_s": 0.0},
+        "uplink": {"rate_bytes_per_s": 400_000.0, "delay_s": 0.010, "outstanding_bytes": 0.0, "age_s": 0.0, "overdue_s": 0.0},
         "wan": {"rate_bytes_per_s": 2_500_000.0, "delay_s": 0.0275, "outstanding_bytes": 0.0, "age_s": 0.0},
     }
     top: dict[str, object] = {
@@ -220,6 +220,9 @@ def make_observation(**changes: object) -> Observation:
         "deadline_s": 0.3,
         "num_in_flight": 0,
         "arrival_rate_per_s": 15.0,
+        "neighbours_load": 0.0,
+        "radio_idle_s": 0.0,
+        "trends": Trends(),
         "file_bytes": 0,
         "max_similarity": 1.0,
         "difficulty": (),

@@ -6,7 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.observation_batch import RAW_FIELDS, RawState
+from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
+from drlctl.runtime.messages import Trends
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_observation
 
@@ -33,6 +34,12 @@ BUSY = make_observation(
     deadline_s=0.25,
     num_in_flight=6,
     arrival_rate_per_s=33.0,
+    uplink__overdue_s=0.015,
+    neighbours_load=0.8,
+    radio_idle_s=2.0,
+    trends=Trends(
+        num_requests=2, gap_s=0.3, recent_gap_s=0.1, uplink_bytes_per_s=3e5, uplink_spread=0.2, edge_backlog_s=0.07, neighbours_load=0.7
+    ),
 )
 
 
@@ -47,7 +54,7 @@ def test_fields_are_named_like_the_observation() -> None:
     """A row has the name of the observation's field with its value."""
     raw = RawState.from_observation(BUSY)
     owners = {"device": BUSY.nodes[0], "edge": BUSY.nodes[1], "cloud": BUSY.nodes[2], "uplink": BUSY.links[0], "wan": BUSY.links[1]}
-    for field in RAW_FIELDS:
+    for field in RAW_FIELDS[: TREND_ROWS.start]:
         prefix, _, rest = field.partition("_")
         expected = getattr(owners[prefix], rest) if prefix in owners else getattr(BUSY, field)
         assert getattr(raw, field)[0] == expected, field

@@ -79,6 +79,31 @@ def test_training_seeds_count() -> None:
     assert hits / NUM_EXPERIMENTS >= 0.93 > 0.85 > without / NUM_EXPERIMENTS
 
 
+def bootstrap(costs: np.ndarray, num: int, rng: np.random.Generator) -> np.ndarray:
+    """The 95 % percentile interval of the mean of [episodes, trainings], with both levels resampled."""
+    episodes, trainings = (rng.multinomial(size, np.full(size, 1 / size), num) / size for size in costs.shape)
+    return np.quantile((episodes @ costs * trainings).sum(axis=1), (0.025, 0.975))
+
+
+def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
+    """Both have the same width if episodes and trainings are many, and matter equally."""
+    rng = np.random.default_rng(0)
+    costs = np.outer(rng.gamma(4, 0.25, size=2000), 1 + 0.1 * rng.standard_normal(80))
+    estimate = mean_interval(costs, [costs.mean(axis=0)])
+    assert estimate.high - estimate.low == pytest.approx(np.ptp(bootstrap(costs, 4000, rng)), rel=0.08)
+
+
+@pytest.mark.parametrize(("num_episodes", "num_trainings", "spread"), [(200, 3, 0.1), (8, 5, 0.01)])
+def test_with_few_seeds_it_holds_where_percentiles_do_not(num_episodes: int, num_trainings: int, spread: float) -> None:
+    """The bootstrap's percentiles miss the truth more than twice as often as they promise."""
+    rng, hits = np.random.default_rng(0), np.zeros(2)
+    for _ in range(NUM_EXPERIMENTS):
+        costs = np.outer(rng.gamma(4, 0.25, size=num_episodes), 1 + spread * rng.standard_normal(num_trainings))
+        estimate, (low, high) = mean_interval(costs, [costs.mean(axis=0)]), bootstrap(costs, 300, rng)
+        hits += (estimate.low <= 1 <= estimate.high, low <= 1 <= high)
+    assert hits[0] / NUM_EXPERIMENTS >= 0.93 > 0.9 > hits[1] / NUM_EXPERIMENTS
+
+
 def test_the_interval_by_hand() -> None:
     """Student's t and Johnson's correction have their hand-computed values."""
     t, error = 4.303, 2 / math.sqrt(3)

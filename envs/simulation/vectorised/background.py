@@ -69,9 +69,7 @@ class Background:
         work_s, alone_s = self._work_and_alone_s.take(job, axis=0).T
         return work_s, alone_s
 
-    def all_by(self, at_s: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The same for all P episodes at rising times `at_s` [P, R]."""
+    def work_by(self, at_s: np.ndarray) -> np.ndarray:
+        """Seconds of work that arrived in all P episodes by times `at_s` [P, R]."""
         rows = zip(self._arrival_s.reshape(-1, self._width), at_s, strict=True)
-        jobs = np.array([times.searchsorted(instants, side="right") + row * self._width for row, (times, instants) in enumerate(rows)])
-        work_s, alone_s = self._work_and_alone_s[jobs].transpose(2, 0, 1)
-        return work_s, alone_s
+        return self.service_s * np.array([times.searchsorted(instants, side="right") for times, instants in rows])

@@ -63,13 +63,14 @@ class Device:
         np.copyto(self.busy_s, end_s, where=runs)
         handed = (needs[Need.leaves] > 0) & admitted
         finish_s = np.where(admitted, end_s + needs[Need.local_s], np.inf)
-        table[Row.sending_s, now] = 0.0
+        table[Row.sending_s, now] = table[Row.radio_joules, now] = 0.0
+        table[Row.handed_s, now] = handed_s = end_s + setup.uplink_half_s
         table[Row.finish_s, now] = finish_s
         table[Row.end_s, now] = np.where(admitted, np.minimum(finish_s, expires_s), joins_s + setup.base_s / 2)
         sent_bytes = needs[Need.uplink_bytes] * handed
         table[Row.sent_bytes, now], table[Row.unsent_bytes, now] = sent_bytes, needs[Need.uplink_bytes] - sent_bytes
         table[Row.device_busy_s, now] = needs[Need.device_s] * runs
-        self._to_uplink.add(self._requests.entries(index)[handed], (end_s + setup.uplink_half_s)[handed])
+        self._to_uplink.add(self._requests.entries(index)[handed], handed_s[handed])
 
     def _admits(self, needs: np.ndarray, at_s: np.ndarray, wait_s: np.ndarray, left_s: np.ndarray, loads_s: np.ndarray) -> np.ndarray:
         """Whether the device tries each request, as in runtime/node/device_machine.py."""

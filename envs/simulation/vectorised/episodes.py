@@ -23,11 +23,10 @@ _PHASE_SALT = 13
 class RequestInfo:
     """Rows of `RunningEpisodes.info`: data of a request that do not depend on decisions."""
 
-    arrival_s, expires_s, arrival_rate_per_s, edge_seen_s, cloud_seen_s, jobs_seen_s, jobs_alone_s, example = range(8)
-    # edge_seen_s, cloud_seen_s: time of the state in the latest report that the device has when the request arrives;
-    # jobs_seen_s: work of all background jobs that had arrived at the edge by edge_seen_s; jobs_alone_s: end of that work without requests
+    arrival_s, expires_s, arrival_rate_per_s, edge_seen_s, cloud_seen_s, neighbours_load, example = range(7)
+    # edge_seen_s, cloud_seen_s: time of the state in the latest heartbeat that the device has when the request arrives
     times = slice(0, 2)
-    num = 8
+    num = 7
 
 
 class Pool:
@@ -50,7 +49,8 @@ class Pool:
         info[RequestInfo.example] = [requests.example for requests in drawn]
         info[RequestInfo.edge_seen_s] = edge_s = _last_sample(arrival_s, phase_s[:, :1], setup.period_s, setup.uplink.delay_s)
         info[RequestInfo.cloud_seen_s] = _last_sample(edge_s, phase_s[:, 1:], setup.period_s, setup.wan.delay_s)
-        info[RequestInfo.jobs_seen_s], info[RequestInfo.jobs_alone_s] = self.background.all_by(np.maximum(edge_s, 0.0))
+        offered_s = self.background.work_by(edge_s) - self.background.work_by(edge_s - setup.period_s)
+        info[RequestInfo.neighbours_load] = offered_s / setup.period_s
         self.info = np.ascontiguousarray(info.transpose(1, 2, 0)).reshape(-1, RequestInfo.num)
         """[P * R, RequestInfo.num]"""
         self._draw_links(setup, seeds)

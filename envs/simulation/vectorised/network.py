@@ -26,8 +26,10 @@ from drlctl.envs.simulation.vectorised.episodes import RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import NEVER, JobRun
 from drlctl.envs.simulation.vectorised.links import Pace
 from drlctl.envs.simulation.vectorised.queueing import Line
+from drlctl.envs.simulation.vectorised.radio import Radios
 from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row, Waiting
 from drlctl.envs.simulation.vectorised.setup import Setup
+from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.protocol.admission import longest_wait_s
 
@@ -46,12 +48,16 @@ class Network:
     def __init__(self, setup: Setup, num_envs: int) -> None:
         self._setup = setup
         self.requests = Requests(setup.scenario.workload.num_requests, num_envs)
-        self._busy = np.zeros((6, num_envs))
+        self._busy = np.zeros((7, num_envs))
         # end of the work of each resource: for links also in bytes (envs/simulation/vectorised/links.py), for the edge without the time of
         # background jobs (envs/simulation/vectorised/background.py)
         self._uplink_busy_s, self._edge_busy_s, self._wan_busy_s, self._cloud_busy_s = self._busy[:4]
-        self._uplink_busy, self._wan_busy = self._busy[4:]
+        self._uplink_busy, self._wan_busy = self._busy[4:6]
         self._to_uplink, self._to_edge, self._to_wan, self._to_cloud = self._lists = [Waiting(self.requests) for _ in range(4)]
+        states = setup.scenario.topology.radio_power.radio_states
+        self.radios = Radios(states, self.requests, self._busy[6]) if states.has_memory else None
+        if self.radios is not None:
+            self._lists += [self.radios.payloads, self.radios.answers]
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
         self.device = Device(setup, self.requests, self._to_uplink, self.job)
 
@@ -59,6 +65,8 @@ class Network:
         """Start episodes with empty queues.  `tau` as for JobRun."""
         self._episodes = episodes
         self._busy[:] = 0.0
+        if self.radios is not None:
+            self.radios.free_at_s[:] = -LONGEST_IDLE_S
         self.device.start(episodes)
         if self.job is not None:
             self.job.start(episodes.last_s, tau)
@@ -100,10 +108,12 @@ class Network:
         job.sent(envs, sending_s, sent_s + 2 * setup.uplink.delay_s, aggregated_s, landed_s)
 
     def _above(self, until_s: np.ndarray) -> tuple[Served, Served, Served]:
-        """Simulate edge, wan and cloud."""
+        """Simulate edge, wan and cloud, and then the radios, which also receive the answers."""
         at_edge = self._compute_at_edge(*self._to_edge.due(until_s))
         on_wan = self._send_on(*self._to_wan.due(until_s))
         at_cloud = self._compute_in_cloud(*self._to_cloud.due(until_s))
+        if self.radios is not None:
+            self.radios.advance(until_s)
         return at_edge, on_wan, at_cloud
 
     def _line_up(self, due: np.ndarray, at_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, Line]:
@@ -130,6 +140,8 @@ class Network:
             )
         lands_s = sent_s + flight_s
         table[Row.sending_s][due] = sending_s
+        if self.radios is not None:
+            self.radios.payloads.add(due, handed_s[sent])
         table[Row.edge_expires_s][due] = expires_s + flight_s - 2 * setup.uplink.delay_s
         table[Row.edge_end_s][due] = lands_s
         computes = on_edge > 0
@@ -211,6 +223,9 @@ class Network:
             finish_s = at_device_s + (self._setup.uplink_half_s + self._setup.base_s / 2)
             table[Row.finish_s][answered] = finish_s
             table[Row.end_s][answered] = np.minimum(finish_s, table[Row.expires_s][answered])
+            if self.radios is not None:
+                in_time = finish_s <= table[Row.expires_s][answered]
+                self.radios.answers.add(answered[in_time], at_device_s[in_time])
 
     def _down(self, link: str, answered: np.ndarray, flight_s: int, at_s: np.ndarray) -> np.ndarray:
         """Arrival times of results that a link sends down from `at_s` on."""

@@ -44,7 +44,8 @@ class EndedQuantities:
             busy_s = busy_s + self._setup.look_s * (self._finish_s > -np.inf)  # not for refused requests
         if radio.radio_states.receive_slope_watts_per_byte_per_s:
             received_bytes = self._setup.result_bytes * (self.answered & (self.uplink_bytes > 0))
-        return request_energy_joules(compute, radio, busy_s, self.uplink_bytes, self._sending_s, received_bytes)
+        joules = request_energy_joules(compute, radio, busy_s, self.uplink_bytes, self._sending_s, received_bytes)
+        return joules + self._requests.table[Row.radio_joules][self._entries] if radio.radio_states.has_memory else joules
 
     @property
     def wan_bytes(self) -> np.ndarray:

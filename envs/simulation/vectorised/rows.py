@@ -34,7 +34,9 @@ class Row:
     # for the outcome: finish_s is the time of the answer (-inf if refused), end_s the time of the outcome, sent_bytes counts the uplink
     unsent_bytes, arrival_s, sending_s, finish_s, end_s, device_busy_s, sent_bytes, wrong, exit_path = range(21, 30)
     outcome = slice(22, 30)
-    num = 30
+    # when the payload joined the uplink's queue, and the energy of the radio's promotion and tail
+    handed_s, radio_joules = range(30, 32)
+    num = 32
 
 
 class Requests:

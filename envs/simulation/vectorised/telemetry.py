@@ -1,9 +1,9 @@
 """The observations of N devices: their own state, reports of the other nodes, and link estimates.
 
-    edge      queue at the time of its last report
-    cloud     queue as the edge knew it at the time of that report
+    edge      queue at the time of its last report: a heartbeat, or the acknowledgement of a payload
+    cloud     queue as the edge knew it at the time of its last heartbeat
     uplink    rate of the last acknowledged payload; bytes that are decided but not yet acknowledged
-    wan       rate as the edge knew it at the time of its last report; bytes of unfinished requests
+    wan       rate as the edge knew it at the time of its last heartbeat; bytes of unfinished requests
 
 If an idle link's rate is old, a probe measures it, as nodes do (runtime/protocol/connection.py).  The probe's bytes are not simulated.
 """
@@ -13,14 +13,17 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.envs.observation_batch import ROW as RAW
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import TREND_ROWS, RawState, trend_rows
 from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import JobRun
 from drlctl.envs.simulation.vectorised.links import Pace
 from drlctl.envs.simulation.vectorised.network import Network, Served
 from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row, Waiting
 from drlctl.envs.simulation.vectorised.setup import COUNT_BITS, COUNT_MASK, Need, Setup
+from drlctl.runtime.energy.radio import LONGEST_IDLE_S
+from drlctl.runtime.messages import Trends
 from drlctl.runtime.protocol.connection import PROBE_AFTER_S
+from drlctl.runtime.protocol.trends import next_trends
 
 _COUNT_SHIFTS = COUNT_BITS * np.arange(4)[:, None]
 
@@ -37,7 +40,8 @@ class Telemetry:
     def start(self, episodes: RunningEpisodes) -> None:
         """Start episodes with empty queues, and with link rates that a probe has just measured."""
         requests, period_s, paces = self._network.requests, self._setup.period_s, episodes.paces
-        self._service_s = episodes.background.service_s
+        self._background, self._envs = episodes.background, np.arange(self._num_envs)
+        self._trends, self._trends_at_s = Trends(), episodes.info(0)[RequestInfo.arrival_s] - self._setup.deadline_s
         self._counts = np.zeros(self._num_envs)
         self.loads_s = np.zeros((2, self._num_envs))
         """[2, N] computing time of the unfinished requests on edge and cloud."""
@@ -84,9 +88,10 @@ class Telemetry:
         uplink, wan = self._uplink, self._wan
         uplink.acknowledge_until(now_s, Row.uplink_bytes, Row.sending_s, acknowledge=True, job=self._network.job)
         wan.acknowledge_until(edge_s, Row.wan_bytes, Row.wan_sending_s, acknowledge=False)
+        edge_s, cloud_s = np.maximum(edge_s, uplink.landed_s), np.maximum(cloud_s, wan.landed_s)
         raw = self._blank.copy()
         np.maximum(self._network.device.busy_s - now_s, 0.0, out=raw[RAW["device_backlog_s"]])
-        raw[RAW["edge_backlog_s"]], raw[RAW["edge_num_waiting"]] = self._observe_edge(info, edge_s)
+        raw[RAW["edge_backlog_s"]], raw[RAW["edge_num_waiting"]] = self._observe_edge(edge_s)
         raw[RAW["cloud_backlog_s"]], raw[RAW["cloud_num_waiting"]] = self._observe_cloud(cloud_s)
         np.subtract(now_s, edge_s, out=raw[RAW["edge_age_s"]])
         np.subtract(now_s, cloud_s, out=raw[RAW["cloud_age_s"]])
@@ -99,6 +104,12 @@ class Telemetry:
         np.subtract(now_s, wan.measured_at_s, out=raw[RAW["wan_age_s"]])
         raw[RAW["arrival_rate_per_s"]] = info[RequestInfo.arrival_rate_per_s]
         raw[_COUNT_ROWS] = self._counts.astype(np.int64) >> _COUNT_SHIFTS & COUNT_MASK
+        raw[RAW["uplink_overdue_s"]] = uplink.overdue_s(now_s, job)
+        if self._network.radios is not None:
+            raw[RAW["radio_idle_s"]] = np.clip(now_s - self._network.radios.free_at_s, 0.0, LONGEST_IDLE_S)
+        raw[RAW["neighbours_load"]] = load = info[RequestInfo.neighbours_load]
+        self._trends = next_trends(self._trends, now_s - self._trends_at_s, uplink.rate_bytes_per_s, raw[RAW["edge_backlog_s"]], load)
+        raw[TREND_ROWS], self._trends_at_s = trend_rows(self._trends), now_s
         predicted, sizes, examples = self._setup.difficulty, self._setup.file_bytes, info[RequestInfo.example].astype(np.int64)
         return RawState.of_matrix(
             raw,
@@ -107,11 +118,11 @@ class Telemetry:
             file_bytes=sizes[examples] if sizes is not None else None,
         )
 
-    def _observe_edge(self, info: np.ndarray, at_s: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _observe_edge(self, at_s: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Backlog and number of waiting requests in the edge's report of time `at_s`, with background jobs."""
-        backlog_s, num_present, num_waiting, own_s = self._edge.observe(at_s, info[RequestInfo.jobs_seen_s], info[RequestInfo.jobs_alone_s])
+        backlog_s, num_present, num_waiting, own_s = self._edge.observe(at_s, *self._background.by(np.maximum(at_s, 0.0), self._envs))
         # the rest of the backlog is whole background jobs; the first of them is running if no request of the device is
-        others = np.ceil((backlog_s - own_s) / self._service_s - 1e-6) - (num_present == num_waiting)
+        others = np.ceil((backlog_s - own_s) / self._background.service_s - 1e-6) - (num_present == num_waiting)
         return backlog_s, num_waiting + np.maximum(others, 0.0)
 
     def _observe_cloud(self, at_s: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -127,6 +138,8 @@ class LinkEstimate:
         num_envs = requests.num_envs
         self.rate_bytes_per_s = np.zeros(num_envs) + pace.rate_at(np.zeros(num_envs), np.arange(num_envs))
         self.measured_at_s = np.zeros(num_envs)
+        self.landed_s = np.full(num_envs, -np.inf)
+        """When the last acknowledged request arrived.  Its acknowledgement reported the receiver's queue at that time."""
         self.outstanding_bytes = np.zeros(num_envs)
         self.unacknowledged = Waiting(requests)
         """Payloads without an acknowledgement, with their arrival times."""
@@ -143,7 +156,7 @@ class LinkEstimate:
             acknowledged, landed_s = acknowledged[order], landed_s[order]
             envs, crossed_bytes = acknowledged & self._requests.env_mask, self._requests.table[num_bytes][acknowledged]
             self.rate_bytes_per_s[envs] = crossed_bytes / self._requests.table[sending_s][acknowledged]
-            self.measured_at_s[envs] = landed_s + self._delay_s
+            self.measured_at_s[envs], self.landed_s[envs] = landed_s + self._delay_s, landed_s
             if acknowledge:
                 self.outstanding_bytes -= np.bincount(envs, crossed_bytes, len(now_s))
         outstanding = self.outstanding_bytes
@@ -153,6 +166,15 @@ class LinkEstimate:
         old = now_s - self.measured_at_s > PROBE_AFTER_S
         if np.count_nonzero(old):
             self._probe((old & (outstanding == 0)).nonzero()[0], now_s)
+
+    def overdue_s(self, now_s: np.ndarray, job: JobRun | None) -> np.ndarray:
+        """[N] how late the uplink's next acknowledgement is, as in `LinkEstimator`; 0 while the job's update is on the link."""
+        table, overdue_s = self._requests.table, np.zeros(len(now_s))
+        entries = self.unacknowledged.entries[::-1]  # so that the oldest of each environment is assigned last
+        envs = entries & self._requests.env_mask
+        from_s = np.maximum(table[Row.handed_s][entries] + 2 * self._delay_s, self.measured_at_s[envs])
+        overdue_s[envs] = np.maximum(now_s[envs] - from_s - table[Row.uplink_bytes][entries] / self.rate_bytes_per_s[envs], 0.0)
+        return overdue_s if job is None else overdue_s * (job.outstanding_bytes(now_s) == 0)
 
     def _use_measurements(self, measured_at_s: np.ndarray, rate_bytes_per_s: np.ndarray) -> None:
         newer = measured_at_s > self.measured_at_s

@@ -16,7 +16,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import Objective, cost_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
-from drlctl.runtime.energy.model import request_energy_joules
+from drlctl.runtime.energy.model import RadioPower, RadioStates, request_energy_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.observations import to_observation
@@ -36,6 +36,26 @@ def predicted(p: int, q: int, observation: Observation, exit: int = 2, variant: 
     index = MODEL.find(Decision(model="digits-cnn", variant=variant, cuts=(p, q), exit=exit))
     prediction = PREDICTOR.predict_one(observation)
     return {name: float(getattr(prediction, name)[index]) for name in prediction.__struct_fields__}
+
+
+def test_a_late_acknowledgement_lengthens_the_queue_of_the_uplink() -> None:
+    """A request that is sent at once waits that much longer."""
+    on_time, late = (predicted(0, 0, make_observation(uplink__overdue_s=overdue_s))["latency_s"] for overdue_s in (0.0, 0.04))
+    assert late - on_time == pytest.approx(0.04)
+
+
+@pytest.mark.parametrize(("idle_s", "joules", "shared_joules"), [(0.5, 1.0, 0.0), (3.0, 6.0, 4.0), (60.0, 20.0 + 0.75, 18.75)])
+def test_the_radio_by_hand(idle_s: float, joules: float, shared_joules: float) -> None:
+    """Sending pays for the tail since the last transmission and until the answer.  The queue price charges at most one gap of 1 s."""
+    states = RadioStates(promotion_s=0.25, promotion_watts=3.0, tail_s=10.0, tail_watts=2.0)
+    radio = Predictor(msgspec.structs.replace(MODEL, radio_power=RadioPower(states=states), queue_factors=(0, 0, 0)))
+    raw = RawState.from_observation(make_observation(radio_idle_s=idle_s, deadline_s=5.0))
+    raw.recent_gap_s = 1.0
+    plain, found = PREDICTOR.predict(raw), radio.predict(raw)
+    sends = plain.sending_s > 0
+    np.testing.assert_allclose(found.energy_joules - plain.energy_joules, sends * (joules + 2.0 * (plain.latency_s - plain.sending_s)))
+    shared = found.cost - radio.cost_with_queues(radio.run(raw)).T
+    np.testing.assert_allclose(shared, sends * shared_joules * MODEL.objective.energy_per_joule, atol=1e-12)
 
 
 # ---------------------------------------------------------------- picture files

@@ -15,7 +15,7 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS, Encoder, Features, field_table
 from drlctl.envs.observation_batch import RawState
-from drlctl.runtime.messages import Observation
+from drlctl.runtime.messages import Observation, Trends
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
@@ -135,12 +135,21 @@ def test_state_fields_by_hand() -> None:
         deadline_s=0.15,
         num_in_flight=6,
         arrival_rate_per_s=20.0,
-    )
+        neighbours_load=0.9,
+        radio_idle_s=2.0,
+        uplink__overdue_s=0.015,
+        trends=Trends(
+            num_requests=1, gap_s=0.3 / np.e, recent_gap_s=0.3 / np.e**3, uplink_bytes_per_s=1e6 * np.e**3, uplink_spread=0.2,
+            edge_backlog_s=0.06, neighbours_load=0.7,
+        ),
+    )  # fmt: skip
     expected = {
-        "device_backlog": 0.1, "edge_backlog": 0.3, "cloud_backlog": 1 / 30, "uplink_queue": 0.1, "wan_queue": 0.2,
+        "device_backlog": 0.1, "edge_backlog": 0.3, "cloud_backlog": 1 / 30, "uplink_queue": 0.15, "wan_queue": 0.2,
         "uplink_delay": 0.1, "wan_delay": 0.2, "uplink_log_rate": 1.0, "wan_log_rate": 0.0, "uplink_age": 1.5,
         "edge_age": 0.1, "cloud_age": 0.2 / 3, "edge_reachable": 1.0, "cloud_reachable": 0.0, "device_num_own": 0.5,
         "edge_num_own": 0.25, "edge_num_waiting": 0.5, "num_in_flight": 0.375, "arrivals": 1.5, "deadline": 0.5,
+        "uplink_overdue": 0.4, "uplink_trend": -1.0, "uplink_spread": 0.2, "log_gap": -0.5, "arrival_trend": 2.0,
+        "mean_edge_backlog": 0.2, "neighbours_load": 0.9, "mean_neighbours_load": 0.7, "radio_idle": 0.0,
     }  # fmt: skip
     state = ENCODER.encode_one(observation).state[0]
     assert set(expected) == set(STATE)

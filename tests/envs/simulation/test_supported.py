@@ -11,7 +11,6 @@ from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario, shipped_scenarios
 from drlctl.envs.simulation.supported import event_driven_features, left_out_notice, not_modelled, not_trained_on, training_notice
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
@@ -46,7 +45,6 @@ NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
 )
 
 NOT_TRAINED_ON: tuple[tuple[dict[str, Any], str], ...] = (
-    ({"topology": Topology(radio="lte")}, "radio"),
     ({"techniques": Techniques(early_exit=True)}, "techniques.early_exit"),
 )
 
@@ -98,9 +96,6 @@ def test_modelled_keys_are_not_named(changes: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("name", shipped_scenarios())
-def test_shipped_scenarios_are_modelled_but_for_their_radio(name: str) -> None:
-    """The simulators model everything in the shipped scenarios except the radio."""
-    scenario = load_scenario(name)
-    quiet = msgspec.structs.replace(scenario.topology, radio_power=RadioPower(), radio=msgspec.UNSET)
-    bare = msgspec.structs.replace(scenario, topology=quiet)
-    assert training_notice(bare) == []
+def test_shipped_scenarios_are_modelled(name: str) -> None:
+    """The simulators model everything in the shipped scenarios."""
+    assert training_notice(load_scenario(name)) == []

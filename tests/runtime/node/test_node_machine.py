@@ -168,7 +168,7 @@ def test_a_retry_is_not_computed_twice() -> None:
     """A repeated request is acknowledged again, but not computed twice."""
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 3), 0))
-    assert sent(edge.handle(work(1, 1.0, (0, 3), 0)), "down") == [Ack(request_id=1)]
+    assert sent(edge.handle(work(1, 1.0, (0, 3), 0)), "down") == [Ack(request_id=1, queue=(0.031, 0))]
     edge.handle(computed(1, 1.0, 1.1, [LOGITS]))
     assert edge.counters["duplicates"] == 1
     assert edge.counters["results"] == 1

@@ -398,7 +398,7 @@ def test_the_cloud_answers_both_edges() -> None:
     message = Work(request_id=1, decision=decision((0, 0)), stage=0, budget_s=9.0, handed_over=True)
     (first,) = runs(cloud.handle(received(message, [image()], at_s=1.0, peer=b"neighbour")))
     own = work(1, 1.1, (0, 0), 0, peer=b"owner")
-    assert sent(cloud.handle(own), "down") == [Ack(request_id=1)]
+    assert sent(cloud.handle(own), "down") == [Ack(request_id=1, queue=(0.031, 1))]
     out = cloud.handle(computed(first.request_id, 1.0, 1.2, [LOGITS]))
     (second,) = runs(out)
     assert second.payload is own.payload

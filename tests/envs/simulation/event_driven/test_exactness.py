@@ -11,7 +11,7 @@ import pytest
 from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.objective import cost
-from drlctl.envs.observation_batch import RAW_FIELDS, RawState
+from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
 from drlctl.envs.scenario import Scenario, Techniques
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
@@ -34,6 +34,9 @@ FUTURE = (
     "device_backlog_s",
     "edge_backlog_s",
     "cloud_backlog_s",
+    "mean_edge_backlog_s",
+    "neighbours_load",
+    "mean_neighbours_load",
 )
 """Observed fields for which the vectorised simulator uses the exit that will be taken, and a device the decided one."""
 
@@ -47,6 +50,8 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
     """Compare latencies, costs and all observed fields except `unlike`."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
+    if scenario.job is not None:  # the vectorised simulator does not time the acknowledgements of updates
+        unlike += ("uplink_overdue_s",)
     vectorised = run_vectorised(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
@@ -56,7 +61,9 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
         np.testing.assert_allclose(vectorised.cost[:, env], costs, rtol=0, atol=1e-8)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
         by_nodes = RawState.from_observations(observations)
-        check_observed(vectorised.observed[begun, :, env], by_nodes.matrix.T[begun], unlike)
+        # A device does not observe requests that it refuses at once, so they are not in its trends.
+        trends = RAW_FIELDS[TREND_ROWS] if by_nodes.num_in_flight.max() >= scenario.topology.max_in_flight else ()
+        check_observed(vectorised.observed[begun, :, env], by_nodes.matrix.T[begun], (*unlike, *trends))
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(vectorised.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
             assert vectorised.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
@@ -74,7 +81,7 @@ def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ..
     """
     agree = np.isclose(ours, by_nodes, rtol=1e-4, atol=1e-6)
     rows = [row for row, name in enumerate(RAW_FIELDS) if name not in (*unlike, "uplink_age_s", "wan_age_s")]
-    assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows}
+    assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
 
 
 @pytest.mark.parametrize("name", worlds())

@@ -71,10 +71,9 @@ def test_background_work_equals_the_loop() -> None:
         assert work == pytest.approx(len(come) * service_s)
         expected = one_by_one(come, np.full(len(come), service_s), -np.inf, np.full(len(come), np.inf))[1][-1] if len(come) else -np.inf
         assert alone == pytest.approx(expected, abs=1e-9)
-    work_s, alone_s = background.all_by(np.tile(np.linspace(0, 4, 50), (3, 1)))
+    work_s = background.work_by(np.tile(np.linspace(0, 4, 50), (3, 1)))
     assert work_s[1].tolist() == [0.0] * 50
     assert work_s[0, -1] == pytest.approx(150 * service_s)
-    assert alone_s[0, -1] >= arrivals[0][-1] + service_s
 
 
 def test_without_background_there_is_no_work() -> None:

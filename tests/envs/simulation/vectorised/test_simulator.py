@@ -17,6 +17,7 @@ from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.energy.model import RadioPower, RadioStates
+from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig
@@ -62,6 +63,8 @@ def worlds() -> dict[str, Scenario]:
         "no neighbours": changed(background=BackgroundConfig()),
         "longer than the trace": changed(workload__rate_per_s=1.2, workload__burst_rate_per_s=2.0),
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
+        "a radio that stays awake": changed(objective=PRICED, topology__radio_power=RADIOS["lte"]),
+        "a radio that often sleeps": changed(objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0),
         "slow telemetry": changed(topology__telemetry_period_s=0.7),
     }
 

@@ -1,0 +1,43 @@
+"""Trends: moving averages of what a device has observed at its last requests.
+
+The averages count requests, not seconds, so they suit a video stream as well as a sensor with one request a minute.  Those of gaps and
+rates are geometric, so that one long pause changes little.  The device computes them with floats, the vectorised simulator with arrays.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from drlctl.runtime.messages import Trends
+
+LONG, SHORT = 32, 4
+"""Numbers of requests that the averages span.  The first requests all have the same weight."""
+LEAST_GAP_S, LEAST_RATE_BYTES_PER_S = 1e-4, 1e-6
+"""Added to gaps and rates, because a geometric mean never leaves zero."""
+LARGEST_REPORT = 1e3
+"""Larger backlogs and loads count as 0.  They come from a broken edge, and would stay in the mean for thousands of requests."""
+
+
+def next_trends(before: Trends, gap_s: Any, rate_bytes_per_s: Any, edge_backlog_s: Any, neighbours_load: Any) -> Trends:
+    """The trends with one more request, which comes `gap_s` after the last.  The first request has no gap: pass its deadline."""
+    num = before.num_requests + 1
+    weight, of_gap = 1 / min(num, LONG), 1 / min(max(num - 1, 1), LONG)
+    gap_s, rate = gap_s + LEAST_GAP_S, rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
+    mean_rate = _geometric(before.uplink_bytes_per_s, rate, weight)
+    return Trends(
+        num_requests=num,
+        gap_s=_geometric(before.gap_s, gap_s, of_gap),
+        recent_gap_s=_geometric(before.recent_gap_s, gap_s, max(of_gap, 1 / SHORT)),
+        uplink_bytes_per_s=mean_rate,
+        uplink_spread=_arithmetic(before.uplink_spread, abs(rate - mean_rate) / (rate + mean_rate), weight),
+        edge_backlog_s=_arithmetic(before.edge_backlog_s, edge_backlog_s, weight),
+        neighbours_load=_arithmetic(before.neighbours_load, neighbours_load, weight),
+    )
+
+
+def _arithmetic(mean: Any, value: Any, weight: float) -> Any:
+    return mean + weight * (value * (value < LARGEST_REPORT) - mean)
+
+
+def _geometric(mean: Any, value: Any, weight: float) -> Any:
+    return mean ** (1 - weight) * value**weight
