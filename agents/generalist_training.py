@@ -11,6 +11,7 @@ import itertools
 import logging
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +23,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.algorithms import fit_inputs, make_ppo, scorer_of
-from drlctl.agents.configs import PPOConfig
+from drlctl.agents.configs import NetworkConfig, PPOConfig
 from drlctl.agents.eval_callback import network_chooser
 from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
@@ -33,15 +34,19 @@ from drlctl.agents.request_env import RequestEnv
 from drlctl.agents.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.vecenv import SB3VecEnv
 from drlctl.agents.worlds import NUM_CANDIDATES, World, draw_world
-from drlctl.envs.features.encoder import PRIOR_INDEX, STATE_FIELDS
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import PRIOR_INDEX, STATE_FIELDS, Features
+from drlctl.envs.features.view import AllFeatures
 from drlctl.envs.make import shipped_profile, shipped_profiles
+from drlctl.envs.observation_batch import RawState
+from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.profiling.profile import Profile, load_profile
 
 log = logging.getLogger(__name__)
 
-SETTINGS = PPOConfig(learning_rate=2e-3, n_steps=16, batch_size=1024, n_epochs=1, gae_lambda=0.8, gamma=0.96, entropy_coefficient=0.005)
+SETTINGS = PPOConfig(network=NetworkConfig(value_size=128), kappa=16.0, batch_size=1024, n_epochs=1, gae_lambda=0.85)
 NUM_AT_ONCE = 48
 """Worlds that are simulated together."""
 NUM_ENVS = 64
@@ -55,6 +60,8 @@ IGNORED = (
     "edge_reachable", "cloud_reachable", "deadline",
 )  # fmt: skip
 """State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random worlds."""
+_FOR_VALUES = [field.name for field in STATE_FIELDS].index("deadline")
+"""An ignored feature.  In its place the value network gets the cost of the queue price, on which the size of the rewards depends."""
 
 
 class Judged(NamedTuple):
@@ -75,14 +82,28 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged
         if len(world.decisions) > 1:
             held_out = HeldOut(*world, NUM_EPISODES)
             rule_cost = float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean())
-            if rule_cost < 0.6 * COST_OF_MISS:
+            if rule_cost < 0.75 * COST_OF_MISS:
                 yield Judged(world, held_out, rule_cost)
+
+
+class WithRuleCost(AllFeatures):
+    """All features, and the cost of the queue price for the value network."""
+
+    def __init__(self, rule_cost: float, cost_model: CostModel) -> None:
+        super().__init__(cost_model)
+        self._rule_cost = rule_cost
+
+    def __call__(self, raw: RawState, features: Features) -> FeatureDict:
+        """See View."""
+        features.state[:, _FOR_VALUES] = np.sqrt(self._rule_cost)
+        return features.as_dict()
 
 
 def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
-    env = OffloadVectorEnv(world.scenario, world.profile, NUM_ENVS, decisions=world.decisions, expected_error=True, pool_size=NUM_ENVS)
-    scale = 0.5 / max(rule_cost, 0.1)
+    (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
+    env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
+    scale = 0.5 / max(rule_cost, 0.2)
     return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: (rule_cost + rewards) * scale)
 
 
@@ -131,16 +152,16 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed)
     fit_inputs(agent)
     scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
-    agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 8, path))
+    agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
     return agent
 
 
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=24_000_000, help="number of decisions")
+    parser.add_argument("--steps", type=int, default=26_000_000, help="number of decisions")
     parser.add_argument("--worlds", type=int, default=600, help="number of worlds to learn in")
-    parser.add_argument("--judged", type=int, default=48, help="number of other worlds to choose the best weights in")
+    parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")

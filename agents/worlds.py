@@ -61,20 +61,20 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         return float(math.exp(rng.uniform(math.log(low), math.log(high))))
 
     changed = _other_network(profile, rng)
-    device_s = between(0.01, 1.0)
-    edge_s = device_s / between(1.5, 30)
-    deadline_s = device_s * (between(0.8, 8) if rng.random() < 0.9 else between(8, 200))
+    device_s = between(0.015, 1.5)
+    edge_s = device_s / between(2, 20)
+    deadline_s = device_s * (between(1, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
-    rate = input_bytes / (device_s * between(0.02, 3))
+    rate = input_bytes / (device_s * between(0.03, 4))
     fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
-    period_s = deadline_s * between(0.1, 1.5)
+    period_s = deadline_s * between(0.03, 1.5)
     cellular = CellularRate(
         median_bytes_per_s=rate,
-        sigma=rng.uniform(0, 1.6),
-        memory_s=deadline_s * between(2, 80),
+        sigma=rng.uniform(0, 1.7),
+        memory_s=deadline_s * between(0.5, 80),
         fade_every_s=deadline_s * between(15, 300),
         fade_s=deadline_s * between(0.5, 20),
-        fade_factor=between(0.02, 1),
+        fade_factor=between(0.01, 1),
     )
     trip_s = min(deadline_s, 8 * device_s)
     topology = Topology(
@@ -83,11 +83,11 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         device=TierConfig(full_model_s=device_s),
         edge=TierConfig(full_model_s=edge_s),
         cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
-        uplink=LinkConfig(delay_s=trip_s * between(0.005, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
-        wan=LinkConfig(delay_s=trip_s * between(0.02, 0.35), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
+        uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
+        wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
-    calm = between(0.2, 5) / max(device_s, deadline_s / 8)
-    burst, others = calm * between(1, 3), max(0.0, rng.uniform(-0.2, 0.9)) / max(edge_s, deadline_s / 100)
+    calm = between(0.3, 6) / max(device_s, deadline_s / 8)
+    burst, others = calm * between(1, 3), (rng.random() < 0.8) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
     is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
     return pair(
         Scenario(
@@ -95,7 +95,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
             model=profile.model,
             topology=topology,
             workload=WorkloadConfig(
-                num_requests=int(between(80, 250)),
+                num_requests=int(between(100, 300)),
                 rate_per_s=calm,
                 burst_rate_per_s=burst,
                 calm_s=deadline_s * between(2, 20),

@@ -31,23 +31,23 @@ class CheckedPolicy:
 
     def __init__(self, name: str, policy: Any, decisions: CostModel) -> None:
         self.name = name
-        self._policy, self._decisions = policy, decisions
+        self.inner, self._decisions = policy, decisions
 
     def reset(self, seed: int) -> None:
         """Start an episode."""
-        if hasattr(self._policy, "reset"):
-            self._policy.reset(seed)
+        if hasattr(self.inner, "reset"):
+            self.inner.reset(seed)
 
     def decide(self, observation: Observation) -> Decision:
         """The policy's decision.  Raises InvalidDecision if it is not among the valid ones."""
-        decision: Decision = self._policy.decide(observation)
+        decision: Decision = self.inner.decide(observation)
         self._decisions.find(decision)
         return decision
 
     def observe(self, outcome: Outcome) -> None:
         """Pass the outcome on to a policy that learns."""
-        if isinstance(self._policy, LearningPolicy):
-            self._policy.observe(outcome)
+        if isinstance(self.inner, LearningPolicy):
+            self.inner.observe(outcome)
 
 
 class ServedPolicy(CheckedPolicy):

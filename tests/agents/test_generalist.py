@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import itertools
+from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from drlctl.agents.evaluation import HeldOut
-from drlctl.agents.generalist_training import draw_worlds
-from drlctl.agents.heuristics.generalist import COST_OF_MISS, Generalist
+from drlctl.agents.generalist_training import IGNORED, draw_worlds, train_generalist
+from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, Generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.mixed_env import MixedEnv
 from drlctl.agents.request_env import RequestEnv
 from drlctl.agents.worlds import World
 from drlctl.envs.cost.catalogue import MAX_DECISIONS, catalogued, sample_states
+from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.make import resolve, shipped_profile
 from drlctl.envs.vector_env import OffloadVectorEnv
 
@@ -63,6 +66,15 @@ def test_a_mixed_environment_joins_its_parts() -> None:
     while not (ended := mixed.step(np.zeros(4, np.int64))[2]).any():
         assert mixed.envs == first
     assert [now is not before for now, before in zip(mixed.envs, first, strict=True)] == ended[::2].tolist()
+
+
+def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
+    """Both have the same shapes, and give no weight to the ignored features, one of which tells the value network about the world."""
+    train_generalist([shipped_profile("digits-cnn")], num_steps=2000, num_worlds=2, num_judged=1, seed=0, path=tmp_path / "weights")
+    trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
+    assert {name: array.shape for name, array in trained.items()} == {name: array.shape for name, array in installed.items()}
+    for arrays in (trained, installed):
+        assert arrays["state_weight"].any(axis=0).tolist() == [field.name not in IGNORED for field in STATE_FIELDS]
 
 
 def test_prices_in_other_units_change_no_decision() -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from drlctl.agents.heuristics.generalist import Generalist
 from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.network import MASKED_LOGIT
 from drlctl.envs.cost.comparison import plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import PARTS, Decision, Observation
 from drlctl.serving.controller import Question
 from drlctl.serving.history import Request
@@ -63,17 +65,29 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
     )
 
 
+def _learned_scores(question: Question, raw: RawState) -> FloatArray | None:
+    """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
+    if question.loaded.bundle is not None:
+        return BundlePolicy(question.loaded.bundle).scores(question.observation)
+    policy = getattr(question.loaded.policy, "inner", None)
+    if not isinstance(policy, Generalist):
+        return None
+    scores = np.full(question.cost_model.num_decisions, MASKED_LOGIT)
+    scores[[question.cost_model.find(decision) for decision in policy.decisions]] = -Generalist(policy.cost_model).values(raw)[:, 0]
+    return scores
+
+
 def _candidates(question: Question, taken: Decision | None) -> list[Candidate]:
-    model, bundle = question.cost_model, question.loaded.bundle
+    model = question.cost_model
     raw = RawState.from_observation(question.observation) if model.difficulty else plain_state(question.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
     scores, preferences = -with_queues, None
-    if bundle is not None and question.answer.reason == "policy":
-        scores = BundlePolicy(bundle).scores(question.observation)
+    if question.answer.reason == "policy" and (learned := _learned_scores(question, raw)) is not None:
+        scores = learned
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
-    ranked = [index for index in np.argsort(-scores, kind="stable").tolist() if predicted.allowed[0, index]]
+    ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
     best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}
     chosen = model.find(taken) if taken is not None and msgspec.structs.replace(taken, tau=None) in model else None
     shown, errors = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}, model.mean("expected_error")

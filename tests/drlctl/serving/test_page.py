@@ -10,13 +10,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.serving.controller import prepare_policy
 from drlctl.serving.history import History, Point
 from drlctl.serving.http_status import HttpStatus
+from drlctl.serving.metrics import Metrics
 from drlctl.serving.node import NodeHealth
 from drlctl.serving.page.explanation import explain
 from drlctl.serving.page.routes import page_routes
+from drlctl.serving.supervisor import Supervisor
+from drlctl.workflows.own_policies import served_policy
 from tests.drlctl.processes import page
-from tests.drlctl.serving.world import supervised, true_model
+from tests.drlctl.serving.world import device_of, make_pair, supervised, true_model
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
@@ -51,6 +56,17 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
     assert (explained.decider, best.preference is None) == (("the policy", False) if slowdown == 1 else ("the queue price (drift)", True))
     assert {"device", "edge", "cloud"} <= {candidate.choice.place for candidate in explained.candidates}
+
+
+def test_the_generalist_explains_its_decisions() -> None:
+    """It chooses from the catalogue, while the controller has all decisions."""
+    scenario, profile = make_pair()
+    every = build_cost_model(profile, scenario)
+    supervisor = Supervisor(prepare_policy(served_policy("generalist")(every), every), Metrics(lambda: True), max_drift=2.0, recorder=None)
+    device_of(supervisor, b"first").run(1)
+    best, *others = explain(supervisor.history.requests[-1], every).candidates
+    assert best.is_chosen
+    assert best.preference > max(other.preference for other in others)
 
 
 def test_every_address_of_the_page_needs_the_token() -> None:
