@@ -21,7 +21,7 @@ Discount = Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)]
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Sizes and first weights of the policy and value networks."""
 
-    hidden_size: AtLeastOne = 32
+    hidden_size: AtLeastOne = 48
     """Width of the candidate scorer's two hidden layers."""
     value_size: AtLeastOne = 64
     """Width of the value network's two hidden layers."""

@@ -46,7 +46,7 @@ from drlctl.runtime.profiling.profile import Profile, load_profile
 
 log = logging.getLogger(__name__)
 
-SETTINGS = PPOConfig(network=NetworkConfig(value_size=128), kappa=16.0, batch_size=1024, n_epochs=1, gae_lambda=0.85)
+SETTINGS = PPOConfig(network=NetworkConfig(value_size=128), batch_size=1024, n_epochs=1, entropy_coefficient=0.02)
 NUM_AT_ONCE = 48
 """Worlds that are simulated together."""
 NUM_ENVS = 64

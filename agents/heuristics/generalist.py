@@ -32,6 +32,8 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
 COST_OF_MISS = 3.8
 """Cost of a missed request in the units of the generalist, without its energy: that of the scenario `congested`."""
+SHRINKAGE = 0.5
+"""Factor on the learned corrections.  In other worlds than those of the training, half of them save nearly as much, and do less harm."""
 
 
 class Generalist(Rule):
@@ -103,4 +105,4 @@ def _weights() -> dict[str, Float32]:
     found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
     if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):
         raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m drlctl.agents.generalist_training")
-    return arrays
+    return arrays | {"output_weight": np.float32(SHRINKAGE) * arrays["output_weight"]}

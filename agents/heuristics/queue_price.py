@@ -9,8 +9,6 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/queue_factors.py` finds the best factors for a scenario, which
 `queue-price-tuned` uses.
 
-If the radio has a tail, a request that wakes it shares that energy with later requests (`Predictor.cost_with_queues`).
-
 Source: the increase of a queue's value function by one more job, as in Hyytia, Penttinen, Aalto, "Size- and state-aware dispatching
 problem with queue-specific job sizes", European Journal of Operational Research 2012.
 """

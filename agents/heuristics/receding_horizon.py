@@ -35,6 +35,8 @@ class RecedingHorizon(Rule):
         total = np.array(self.predictor.run(raw).cost)
         later = RawState.of_matrix(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
         later.deadline_s = self.cost_model.deadline_s
+        later.uplink_outstanding_bytes += later.uplink_overdue_s * later.uplink_rate_bytes_per_s
+        later.uplink_overdue_s = 0.0
         gap_s = 1 / np.maximum(later.arrival_rate_per_s, LEAST_RATE_PER_S)
         decided = np.repeat(np.arange(num_decisions), num)
         for _ in range(NUM_LATER):
@@ -49,6 +51,7 @@ class RecedingHorizon(Rule):
         queues = raw.matrix
         queues[_QUEUES] = np.maximum(queues[_QUEUES] + self._work_s[:, decided] - gap_s, 0.0)
         queues[_LINKS] = np.maximum(queues[_LINKS] + self._sent_bytes[:, decided] - gap_s * queues[_RATES], 0.0)
+        raw.radio_idle_s = gap_s + raw.radio_idle_s * (self._sent_bytes[0, decided] == 0)
 
 
 def receding_horizon(decisions: CostModel, catalogue: CostModel) -> Policy:

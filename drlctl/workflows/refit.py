@@ -1,7 +1,6 @@
-"""Fit the simulator to recorded requests: the speeds of the tiers, the links, the overhead and the arrival rate.
+"""Fit the simulator to recorded requests: the speeds of the tiers, the links, the overhead, the arrival rate and the background load.
 
-A device does not see the requests that others send to the edge, so the background load stays that of the scenario.  So do the shape of
-the bursts, the deadline and the objective.
+The shape of the bursts, the deadline and the objective stay those of the scenario.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from msgspec.structs import replace
 from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair, slowed_profile
-from drlctl.envs.simulation.vectorised.setup import link_in_force
-from drlctl.envs.workload import WorkloadConfig
+from drlctl.envs.simulation.vectorised.setup import background_job_s, link_in_force
+from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate
@@ -25,6 +24,8 @@ from drlctl.serving.recorder import Recorded
 
 MAD_TO_SIGMA = 1.4826
 """Standard deviation of a normal distribution over its median absolute deviation."""
+LARGEST_LOAD = 3.0
+"""A reported load of the edge counts as at most this many times its capacity."""
 LONGEST_GAP = 20
 """A gap between two requests counts as at most this many times the upper quartile, so that a pause does not hide the load."""
 
@@ -47,19 +48,29 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
         views = [request.observation.links[index] for request in requests if request.observation.nodes[index + 1].reachable]
         links[name] = _link(link_in_force(getattr(scenario.topology, name), getattr(profile, name)), views)
     machines = {tier: replace(machine, full_model_s=machine.full_model_s * factors[tier]) for tier, machine in profile.machines.items()}
-    return Pair(
-        replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests), queue_factors=None),
-        replace(slowed_profile(profile, factors), machines=machines, overheads=replace(profile.overheads, base_s=base_s)),
-    )
+    profile = replace(slowed_profile(profile, factors), machines=machines, overheads=replace(profile.overheads, base_s=base_s))
+    loads = {"workload": _load(scenario.workload, requests), "background": _background(Pair(scenario, profile), requests)}
+    return Pair(replace(scenario, topology=replace(scenario.topology, **links), **loads, queue_factors=None), profile)
 
 
-def mean_rate_per_s(load: WorkloadConfig) -> float:
+def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
     """Requests per second over calm periods and bursts."""
     return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
 
 
 def _median(values: Sequence[float], otherwise: float) -> float:
     return statistics.median(values) if len(values) >= MIN_SAMPLES else otherwise
+
+
+def _background(fitted: Pair, requests: Sequence[Recorded]) -> BackgroundConfig:
+    """Background requests that load the edge as much as it has reported."""
+    before = fitted.scenario.background
+    loads = [min(each.observation.neighbours_load, LARGEST_LOAD) for each in requests if each.observation.nodes[1].reachable]
+    if len(loads) < MIN_SAMPLES:
+        return before
+    shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
+    factor = statistics.fmean(loads) / background_job_s(*fitted) / mean_rate_per_s(shape)
+    return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
 
 
 def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:

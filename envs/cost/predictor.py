@@ -23,7 +23,8 @@ over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A predicted miss ends at the deadline and counts as a wrong answer.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
-A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).
+A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
+requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  Results are [N, D].
 """
@@ -138,7 +139,7 @@ class Predictor:
         """`dtype`: of the arithmetic.  `spare_rows`: number of rows that the caller can use after those of a Timeline."""
         self.cost_model = cost_model
         self.uses = uses_of(cost_model)
-        self._dtype = np.dtype(dtype)
+        self._dtype, self._spare_rows = np.dtype(dtype), spare_rows
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
@@ -156,10 +157,12 @@ class Predictor:
         self._without_uplink, self._without_wan = _without_links(cost_model)
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not cost_model.joules else None
-        self._radio_prices = (cost_model.objective.energy_per_joule * cost_model.mixture @ self.uses["uplink"]).astype(dtype)
-        """[D, 1] price of a joule of the radio, times the probability that the decision uses it."""
         self._exit_path_errors = ExitPathErrors(cost_model, self._dtype) if cost_model.difficulty else None
         self._exit_path_error = np.array(cost_model.expected_error, dtype)[:, None]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
+        """A new predictor.  The buffers are views of each other, and copies of them would not be."""
+        return Predictor(self.cost_model, self._dtype, self._spare_rows)
 
     def run(self, raw: RawState) -> Timeline:
         """Predict every decision in N states.  Returns this instance's buffers, [., D, N]."""
@@ -188,7 +191,8 @@ class Predictor:
         np.copyto(timeline.sending, timeline["uplink_s"])
         if self._radio is not None:
             until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
-            joules = waking(self._radio, timeline.inputs["radio_idle_s"])[1] + waking(self._radio, until_answer_s)[1]
+            idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
+            joules = waking(self._radio, idle_s)[1] + waking(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.waking)
         if self._exit_path_errors is not None:
             timeline.error = self.exit_path_errors(raw)
@@ -204,19 +208,13 @@ class Predictor:
     def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
-        Later requests profit from a radio that is awake.  So a request pays at most for the time from one request to the next.
         `factors` [3, N]: used in place of the cost model's `queue_factors`.
         """
-        cost = timeline.cost
-        if self._radio is not None:
-            idle_s = timeline.inputs["radio_idle_s"]
-            own_s = np.minimum(idle_s, timeline.inputs["recent_gap_s"])
-            cost = cost - self._radio_prices * (waking(self._radio, idle_s)[1] - waking(self._radio, own_s)[1])
         if factors is not None:
             prices = self.cost_model.objective.latency_per_s * factors
-            return cost + (prices[:, None] * timeline.imposed_s).sum(axis=0)
+            return timeline.cost + (prices[:, None] * timeline.imposed_s).sum(axis=0)
         later: FloatArray = self._queue_prices @ timeline.imposed_s.reshape(3, -1)
-        return cost + later.reshape(cost.shape)
+        return timeline.cost + later.reshape(timeline.cost.shape)
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""

@@ -135,7 +135,7 @@ class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tru
     client: int = 0
     """As in Work."""
     queue: tuple[NotNegative, Count] | None = None
-    """The node's backlog in seconds and its number of waiting jobs, with this work. None in training jobs."""
+    """The node's backlog in seconds and its number of waiting jobs, with this work if it was queued at once. None in training jobs."""
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -441,6 +441,9 @@ class DeviceMachine(NodeMachine):
         uplink_bytes, wan_bytes = self._committed_bytes()
         links: tuple[LinkView, ...] = self._up.link_views(at_s, uplink_bytes) if self._up is not None else ()
         uplink, wan = (*links, UNKNOWN_LINK, UNKNOWN_LINK)[:2]
+        job = self._training.view(at_s)
+        if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
+            uplink = msgspec.structs.replace(uplink, overdue_s=0.0)
         nodes, neighbours_load = self._node_views(task, at_s), self._up.others_load if self._up is not None else 0.0
         gap_s = max(0.0, at_s - self._trends_at_s) if self._trends.num_requests else task.deadline_s
         client = self._clients.get(client_of(task.request_id))
@@ -462,7 +465,7 @@ class DeviceMachine(NodeMachine):
             file_bytes=task.file_bytes,
             max_similarity=task.max_similarity,
             difficulty=task.difficulty,
-            job=self._training.view(at_s),
+            job=job,
         )
 
     def _committed_bytes(self) -> tuple[float, float]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from drlctl.runtime.messages import Chunk, Failure, Leaving, Offer, Result, StatusReport, local_id
+from drlctl.runtime.messages import Chunk, Failure, Leaving, Offer, Result, StatusReport, Trends, local_id
 from drlctl.runtime.node.device_machine import DeviceMachine
 from drlctl.runtime.protocol.connection import Connection
 from drlctl.runtime.protocol.edge_choice import Edge, EdgeChoice
@@ -109,6 +109,7 @@ class RoamingDevice(DeviceMachine):
         self._up.switch(edge.address if edge is not None else b"", at_s)
         self._former = [address for address in (*self._former, before) if address not in (b"", self._up.name)]
         self._failover.forget()
+        self._trends = Trends()
         out = [*self._up.take_notes(), *self._training.on_upstream_lost(at_s)]
         if edge is None or edge.offer is None:
             return out

@@ -14,8 +14,8 @@ LONG, SHORT = 32, 4
 """Numbers of requests that the averages span.  The first requests all have the same weight."""
 LEAST_GAP_S, LEAST_RATE_BYTES_PER_S = 1e-4, 1e-6
 """Added to gaps and rates, because a geometric mean never leaves zero."""
-LARGEST_REPORT = 1e3
-"""Larger backlogs and loads count as 0.  They come from a broken edge, and would stay in the mean for thousands of requests."""
+LARGEST_REPORT = 20.0
+"""Larger loads, and backlogs in seconds, count as this.  So one report of a broken edge does not stay in the mean for long."""
 
 
 def next_trends(before: Trends, gap_s: Any, rate_bytes_per_s: Any, edge_backlog_s: Any, neighbours_load: Any) -> Trends:
@@ -36,7 +36,8 @@ def next_trends(before: Trends, gap_s: Any, rate_bytes_per_s: Any, edge_backlog_
 
 
 def _arithmetic(mean: Any, value: Any, weight: float) -> Any:
-    return mean + weight * (value * (value < LARGEST_REPORT) - mean)
+    limited = value * (value < LARGEST_REPORT) + LARGEST_REPORT * (value >= LARGEST_REPORT)  # the minimum, for floats and arrays
+    return mean + weight * (limited - mean)
 
 
 def _geometric(mean: Any, value: Any, weight: float) -> Any:

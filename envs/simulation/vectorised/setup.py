@@ -39,7 +39,7 @@ class Setup:
         self.deadline_s = scenario.workload.deadline_s
         self.max_in_flight = topology.max_in_flight
         self.period_s = topology.telemetry_period_s
-        self.background_s = _background_s(scenario, profile)
+        self.background_s = background_job_s(scenario, profile)
         self.needs = needs_table(cost_model, self.base_s / 2)
         self.leakage = np.array(cost_model.leakage)
         """[V] leakage of a request whose payload was sent."""
@@ -157,7 +157,7 @@ def link_in_force(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
     return msgspec.structs.replace(config, rate=rate, down_rate=rate, delay_s=measured.delay_s, jitter_s=0.0)
 
 
-def _background_s(scenario: Scenario, profile: Profile) -> float:
+def background_job_s(scenario: Scenario, profile: Profile) -> float:
     """Seconds that a background job occupies the edge.  Raises InvalidProfile if its variant was not profiled."""
     job = background_decision(scenario.background, profile.model, profile.exit_ends)
     info = profile.variants.get(job.variant)

@@ -7,11 +7,13 @@ import json
 import os
 from pathlib import Path
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.bundle import save_bundle
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
 from drlctl.runtime.transport.frames import to_frames
@@ -65,6 +67,15 @@ def test_the_simulator_gets_the_measured_speeds_links_and_load(tmp_path: Path) -
     assert fitted.mean("device_s") == pytest.approx(0.5 * true_model().mean("device_s"))
     assert fitted.link_ranges[0].lowest_bytes_per_s == pytest.approx(RATE_BYTES_PER_S / 10)
     assert mean_rate_per_s(scenario.workload) == pytest.approx(20)
+
+
+@pytest.mark.parametrize("load", [0.0, 0.6])
+def test_the_simulated_edge_reports_the_load_that_the_real_one_did(tmp_path: Path, load: float) -> None:
+    requests = [replace(each, observation=replace(each.observation, neighbours_load=load)) for each in record(tmp_path, 100, edge=2)]
+    sim = VectorSim(*refit(make_pair(), requests), 32, pool_size=1)
+    sim.reset(range(32))
+    seen = [sim.step(np.zeros(32, np.int64)).raw.neighbours_load for _ in range(sim.num_requests - 1)]
+    assert np.mean(seen[10:]) == pytest.approx(load, rel=0.1)
 
 
 def test_updates_are_due_after_lasting_drift_with_growing_pauses(tmp_path: Path) -> None:

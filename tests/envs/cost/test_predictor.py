@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import msgspec
@@ -44,18 +45,23 @@ def test_a_late_acknowledgement_lengthens_the_queue_of_the_uplink() -> None:
     assert late - on_time == pytest.approx(0.04)
 
 
-@pytest.mark.parametrize(("idle_s", "joules", "shared_joules"), [(0.5, 1.0, 0.0), (3.0, 6.0, 4.0), (60.0, 20.0 + 0.75, 18.75)])
-def test_the_radio_by_hand(idle_s: float, joules: float, shared_joules: float) -> None:
-    """Sending pays for the tail since the last transmission and until the answer.  The queue price charges at most one gap of 1 s."""
+@pytest.mark.parametrize(("idle_s", "gap_s", "joules"), [(0.5, 1.0, 1.0), (60.0, 3.0, 6.0), (60.0, 30.0, 20.0 + 0.75)])
+def test_the_radio_by_hand(idle_s: float, gap_s: float, joules: float) -> None:
+    """Sending pays for the tail since the last transmission, at most for one gap between requests, and for the tail until the answer."""
     states = RadioStates(promotion_s=0.25, promotion_watts=3.0, tail_s=10.0, tail_watts=2.0)
-    radio = Predictor(msgspec.structs.replace(MODEL, radio_power=RadioPower(states=states), queue_factors=(0, 0, 0)))
+    radio = Predictor(msgspec.structs.replace(MODEL, radio_power=RadioPower(states=states)))
     raw = RawState.from_observation(make_observation(radio_idle_s=idle_s, deadline_s=5.0))
-    raw.recent_gap_s = 1.0
+    raw.recent_gap_s = gap_s
     plain, found = PREDICTOR.predict(raw), radio.predict(raw)
     sends = plain.sending_s > 0
     np.testing.assert_allclose(found.energy_joules - plain.energy_joules, sends * (joules + 2.0 * (plain.latency_s - plain.sending_s)))
-    shared = found.cost - radio.cost_with_queues(radio.run(raw)).T
-    np.testing.assert_allclose(shared, sends * shared_joules * MODEL.objective.energy_per_joule, atol=1e-12)
+
+
+def test_a_copy_of_a_used_predictor_sees_new_observations() -> None:
+    """Evaluations with several devices copy policies that have already decided."""
+    slow = make_observation(uplink__rate_bytes_per_s=100.0)
+    PREDICTOR.predict_one(make_observation())
+    np.testing.assert_array_equal(copy.deepcopy(PREDICTOR).predict_one(slow).cost, PREDICTOR.predict_one(slow).cost)
 
 
 # ---------------------------------------------------------------- picture files

@@ -50,8 +50,6 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
     """Compare latencies, costs and all observed fields except `unlike`."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
-    if scenario.job is not None:  # the vectorised simulator does not time the acknowledgements of updates
-        unlike += ("uplink_overdue_s",)
     vectorised = run_vectorised(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
