@@ -30,7 +30,7 @@ from drlctl.runtime.transport.sockets import Context, Dealer, Poller
 from drlctl.serving.controller import Controller, prepare
 
 ROUNDS, REPEATS = 20, 200
-HIDDEN_SIZE = 32
+HIDDEN_SIZE = 48
 
 
 def random_bundle() -> Bundle:

@@ -64,12 +64,12 @@ def _median(values: Sequence[float], otherwise: float) -> float:
 
 def _background(fitted: Pair, requests: Sequence[Recorded]) -> BackgroundConfig:
     """Background requests that load the edge as much as it has reported."""
-    before = fitted.scenario.background
+    before, job_s = fitted.scenario.background, background_job_s(*fitted)
     loads = [min(each.observation.neighbours_load, LARGEST_LOAD) for each in requests if each.observation.nodes[1].reachable]
-    if len(loads) < MIN_SAMPLES:
+    if len(loads) < MIN_SAMPLES or not job_s:
         return before
     shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
-    factor = statistics.fmean(loads) / background_job_s(*fitted) / mean_rate_per_s(shape)
+    factor = statistics.fmean(loads) / job_s / mean_rate_per_s(shape)
     return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
 
 
