@@ -42,6 +42,7 @@ from drlctl.runtime.messages import (
     Decision,
     DeviceReport,
     Failure,
+    JobView,
     LinkView,
     Message,
     NodeTelemetry,
@@ -441,7 +442,7 @@ class DeviceMachine(NodeMachine):
         uplink_bytes, wan_bytes = self._committed_bytes()
         links: tuple[LinkView, ...] = self._up.link_views(at_s, uplink_bytes) if self._up is not None else ()
         uplink, wan = (*links, UNKNOWN_LINK, UNKNOWN_LINK)[:2]
-        job = self._training.view(at_s)
+        job = self._job_view(at_s)
         if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
             uplink = msgspec.structs.replace(uplink, overdue_s=0.0)
         nodes, neighbours_load = self._node_views(task, at_s), self._up.others_load if self._up is not None else 0.0
@@ -467,6 +468,9 @@ class DeviceMachine(NodeMachine):
             difficulty=task.difficulty,
             job=job,
         )
+
+    def _job_view(self, at_s: float) -> JobView | None:
+        return self._training.view(at_s)
 
     def _committed_bytes(self) -> tuple[float, float]:
         """Bytes that unfinished requests will send over the uplink, and over the wan."""

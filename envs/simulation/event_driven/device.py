@@ -9,7 +9,7 @@ import numpy as np
 
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.links import LocalMessage
-from drlctl.runtime.messages import DecidedBy, Decision, Observation, Outcome
+from drlctl.runtime.messages import DecidedBy, Decision, JobView, Observation, Outcome
 from drlctl.runtime.node.device_machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Send
 from drlctl.runtime.protocol.task import DeviceTask
@@ -26,10 +26,8 @@ class VirtualDevice(DeviceMachine):
         self.job: SimulatedJob | None = None
         """The training job beside the requests, or None."""
 
-    def observe(self, task: DeviceTask, at_s: float) -> Observation:
-        """See DeviceMachine."""
-        observation = super().observe(task, at_s)
-        return observation if self.job is None else msgspec.structs.replace(observation, job=self.job.view(at_s))
+    def _job_view(self, at_s: float) -> JobView | None:
+        return self.job.view(at_s) if self.job is not None else None
 
     def _begin(self, task: DeviceTask, decision: Decision, decided_by: DecidedBy, at_s: float) -> list[Instruction]:
         if self.job is not None and decision.tau is not None:

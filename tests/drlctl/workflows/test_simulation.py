@@ -68,7 +68,7 @@ def test_differences_to_the_clairvoyant_are_regrets() -> None:
     scenario, profile = resolve("congested", None)
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
-    summary = evaluate_simulated(few, profile, bundles=[], names=["queue-price"], reference="clairvoyant", num_episodes=32, progress=silent)
+    summary = evaluate_simulated(few, profile, bundles=[], names=["queue-price"], reference="clairvoyant", num_episodes=96, progress=silent)
     regret = summary.policies["queue-price"].difference
     assert regret is not None
     assert regret.verdict == "dearer"
