@@ -26,6 +26,8 @@ MAD_TO_SIGMA = 1.4826
 """Standard deviation of a normal distribution over its median absolute deviation."""
 LARGEST_LOAD = 3.0
 """A reported load of the edge counts as at most this many times its capacity."""
+MOST_BACKGROUND = 200
+"""Largest number of background requests for each of the device's.  The simulator keeps all of them in memory."""
 LONGEST_GAP = 20
 """A gap between two requests counts as at most this many times the upper quartile, so that a pause does not hide the load."""
 
@@ -49,8 +51,8 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
         links[name] = _link(link_in_force(getattr(scenario.topology, name), getattr(profile, name)), views)
     machines = {tier: replace(machine, full_model_s=machine.full_model_s * factors[tier]) for tier, machine in profile.machines.items()}
     profile = replace(slowed_profile(profile, factors), machines=machines, overheads=replace(profile.overheads, base_s=base_s))
-    loads = {"workload": _load(scenario.workload, requests), "background": _background(Pair(scenario, profile), requests)}
-    return Pair(replace(scenario, topology=replace(scenario.topology, **links), **loads, queue_factors=None), profile)
+    scenario = replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests))
+    return Pair(replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None), profile)
 
 
 def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
@@ -63,13 +65,13 @@ def _median(values: Sequence[float], otherwise: float) -> float:
 
 
 def _background(fitted: Pair, requests: Sequence[Recorded]) -> BackgroundConfig:
-    """Background requests that load the edge as much as it has reported."""
+    """Background requests that load the edge as much as it has reported.  Unchanged if the scenario simulates other devices."""
     before, job_s = fitted.scenario.background, background_job_s(*fitted)
     loads = [min(each.observation.neighbours_load, LARGEST_LOAD) for each in requests if each.observation.nodes[1].reachable]
-    if len(loads) < MIN_SAMPLES or not job_s:
+    if len(loads) < MIN_SAMPLES or not job_s or fitted.scenario.topology.num_devices > 1:
         return before
     shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
-    factor = statistics.fmean(loads) / job_s / mean_rate_per_s(shape)
+    factor = min(statistics.fmean(loads) / job_s, MOST_BACKGROUND * mean_rate_per_s(fitted.scenario.workload)) / mean_rate_per_s(shape)
     return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
 
 
