@@ -85,7 +85,7 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> 
         hidden_size=config.network.hidden_size,
         value_size=config.network.value_size,
         activation=config.network.activation,
-        kappa=config.reward_scale,
+        kappa=config.reward_scale / 2,  # half the root of a prior cost of 0.25 is that cost
         prior_index=prior_index,
     )
     agent = ExploringDQN(
