@@ -1,4 +1,4 @@
-"""The generalist where it was never trained: networks from a measured table, on uplinks that replay measured traces.  SIMULATED.
+"""Benchmark of the generalist on measured tables and traces, which its training did not use.  SIMULATED.
 
     python -m benchmarks.generalist TABLE TRACES --model resnet50 --model vgg16 ...
 

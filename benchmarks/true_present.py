@@ -1,4 +1,4 @@
-"""How much of the distance to the clairvoyant bound is knowledge that no device has.  SIMULATED.
+"""Benchmark of a policy that sees the true state of uplink and edge.  SIMULATED.
 
     python -m benchmarks.true_present [SCENARIO...]
 
