@@ -1,0 +1,60 @@
+"""The settings that say how a model's input is prepared and what its outputs mean, and where each one comes from."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+OPTION = "option"
+ASSUMED = "assumed"
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """What one source says about a model.  None: it says nothing about this.
+
+    `PictureSpec` (runtime/pictures.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
+    """
+
+    size: tuple[int, int] | None = None
+    """Height and width of the pictures that the network gets."""
+    fit: str | None = None
+    resize: int | None = None
+    rounding: str | None = None
+    padding: int | None = None
+    interpolation: str | None = None
+    colours: str | None = None
+    scale: float | None = None
+    mean: tuple[float, ...] | None = None
+    std: tuple[float, ...] | None = None
+    sampling_rate_hz: int | None = None
+    standardise: bool | None = None
+    """Whether the samples of a sound get the mean 0 and the variance 1."""
+    answer: str | None = None
+    """Kind of the answer (runtime/inference/quality.py)."""
+    output: str | None = None
+    """Name of the output that has the answer, if there are several."""
+    scores: str | None = None
+    classes: tuple[str, ...] | None = None
+    boxes: str | None = None
+    min_confidence: float | None = None
+    max_overlap: float | None = None
+
+
+class Source(NamedTuple):
+    """Settings, and the name under which the user sees their origin: OPTION, the name of a file, ASSUMED ..."""
+
+    origin: str
+    settings: Settings
+
+
+def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
+    """Each setting from the first source that has it, and the name of each setting -> its origin."""
+    values, origins = {}, {}
+    for origin, settings in reversed(sources):
+        for name, value in msgspec.structs.asdict(settings).items():
+            if value is not None:
+                values[name] = value
+                origins[name] = origin
+    return Settings(**values), origins
