@@ -78,6 +78,15 @@ def below(folder: Path, name: str) -> Path | None:
     return path if root in path.parents else None
 
 
+def visible(folder: Path, pattern: str = "*") -> list[Path]:
+    """The sorted paths in a folder of data that match a pattern, such as "**/*".  Empty if the folder does not exist.
+
+    Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so is `__MACOSX` from the archives of macOS.
+    """
+    found = sorted(folder.glob(pattern))
+    return [path for path in found if not any(part.startswith(".") or part == "__MACOSX" for part in path.relative_to(folder).parts)]
+
+
 def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:
     """Replace a folder by one with exactly these files, in a single rename.
 

@@ -19,7 +19,7 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from drlctl.runtime.errors import InvalidDataset, InvalidPicture
-from drlctl.runtime.files import cache_dir
+from drlctl.runtime.files import cache_dir, visible
 
 Mode = Literal["L", "RGB"]
 """Pillow's names for greyscale and colour."""
@@ -64,12 +64,12 @@ def check_size(what: object, num_bytes: int) -> None:
 
 def find_pictures(folder: Path) -> list[Path]:
     """Sorted picture files directly in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
-    return sorted(file for file in folder.glob("*") if file.suffix.lower() in SUFFIXES and file.is_file())
+    return [file for file in visible(folder) if file.suffix.lower() in SUFFIXES and file.is_file()]
 
 
 def find_all_pictures(folder: Path) -> list[Path]:
     """Sorted picture files in a folder and below.  Raises InvalidDataset if there are none."""
-    found = sorted(file for file in folder.rglob("*") if file.suffix.lower() in SUFFIXES and file.is_file())
+    found = [file for file in visible(folder, "**/*") if file.suffix.lower() in SUFFIXES and file.is_file()]
     if not found:
         raise InvalidDataset(f"{folder} has no pictures, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
     return found

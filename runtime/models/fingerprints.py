@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.files import visible
 
 INSTALLED = frozenset({"site-packages", "dist-packages"})
 """Folders of installed packages."""
@@ -34,18 +35,13 @@ def hash_data(source: Path) -> str:
     """
     digest = hashlib.sha256()
     try:
-        for path in _visible_files(source) if source.is_dir() else [source]:
+        for path in filter(Path.is_file, visible(source, "**/*")) if source.is_dir() else [source]:
             with path.open("rb") as file:
                 content = hashlib.file_digest(file, "sha256").digest()
             digest.update(path.relative_to(source).as_posix().encode() + b"\0" + content)
     except OSError as exc:
         raise InvalidDataset(f"cannot read {exc.filename}: {exc.strerror}") from exc
     return digest.hexdigest()
-
-
-def _visible_files(folder: Path) -> list[Path]:
-    files = (path for path in folder.rglob("*") if not any(part.startswith(".") for part in path.relative_to(folder).parts))
-    return sorted(path for path in files if path.is_file())
 
 
 def hash_factory(target: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import pickle
-from collections.abc import Mapping
 from pathlib import Path
 
 import torch
@@ -16,11 +15,7 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.models.datasets.arrays import read_arrays
 from drlctl.runtime.models.imported_graph import read_graph
-
-_NESTED = ("state_dict", "model_state_dict", "model", "ema")
-"""Keys under which checkpoints of common training programs have the state dict."""
-_PARALLEL = "module."
-"""Prefix of all names in the state dict of a DataParallel network."""
+from drlctl.runtime.models.state_dicts import find_state
 
 
 def import_weights(path: Path, cache: Path | None = None) -> Path:
@@ -36,7 +31,7 @@ def import_weights(path: Path, cache: Path | None = None) -> Path:
         raise InvalidModel(
             f"cannot read weights from {path}: {reason}; save them with torch.save(network.state_dict(), FILE) or as safetensors"
         ) from exc
-    return _keep(save_state(_tensors(state, path)), ".safetensors", cache)
+    return _keep(save_state(find_state(state, path)), ".safetensors", cache)
 
 
 def import_graph_file(path: Path, cache: Path | None = None) -> Path:
@@ -48,16 +43,6 @@ def import_example(path: Path, cache: Path | None = None) -> Path:
     """Copy a file of arrays.  Raises InvalidDataset like `read_arrays`."""
     read_arrays(path)
     return _keep(path.read_bytes(), path.suffix, cache)
-
-
-def _tensors(state: object, path: Path) -> dict[str, torch.Tensor]:
-    """The state dict in a checkpoint, with a memory of its own for each tensor."""
-    while isinstance(state, Mapping) and (inner := next((state[key] for key in _NESTED if isinstance(state.get(key), Mapping)), None)):
-        state = inner
-    if not isinstance(state, Mapping) or not state or not all(isinstance(value, torch.Tensor) for value in state.values()):
-        raise InvalidModel(f"{path} must contain a state dict, which maps names to tensors; got {type(state).__name__}")
-    prefix = _PARALLEL if all(name.startswith(_PARALLEL) for name in state) else ""
-    return {name.removeprefix(prefix): value.detach().clone().contiguous() for name, value in state.items()}
 
 
 def _keep(data: bytes, suffix: str, cache: Path | None) -> Path:

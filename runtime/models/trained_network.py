@@ -29,6 +29,7 @@ from drlctl.runtime.models.export import Example, KeywordInputs, Untraceable, ch
 from drlctl.runtime.models.factories import call_factory, make_network
 from drlctl.runtime.models.fingerprints import hash_data
 from drlctl.runtime.models.pixels import Normalised, PixelInput
+from drlctl.runtime.models.state_dicts import with_names_of
 from drlctl.runtime.models.train import fit_network, seeded
 from drlctl.runtime.models.transfer import freeze_start, replace_head
 
@@ -161,7 +162,7 @@ def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
     if not spec.weights:
         return network
     try:
-        network.load_state_dict(load_state(Path(spec.weights).read_bytes()))
+        network.load_state_dict(with_names_of(network, load_state(Path(spec.weights).read_bytes())))
     except (OSError, SafetensorError, RuntimeError) as exc:
         raise InvalidModel(f"the weights do not fit the network of {spec.factory}: {exc}") from exc
     return network

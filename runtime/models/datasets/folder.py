@@ -17,6 +17,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.files import visible
 from drlctl.runtime.models.datasets.raw_dataset import RawDataset
 from drlctl.runtime.pictures import Mode, are_grey, find_pictures, read_pictures
 
@@ -50,7 +51,7 @@ def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, 
 
 def _folders(path: Path) -> dict[str, Path]:
     """The folder of each split.  If only one subfolder has them, they are taken from there."""
-    inner = [child for child in path.glob("*/") if (child / "train").is_dir() and (child / "test").is_dir()]
+    inner = [child for child in visible(path) if (child / "train").is_dir() and (child / "test").is_dir()]
     base = inner[0] if len(inner) == 1 and not (path / "train").is_dir() else path
     folders = {part: base / name for name, part in _PART_NAMES.items() if (base / name).is_dir()}
     return folders if "train" in folders else {"train": path}
@@ -60,7 +61,7 @@ def _class_names(folder: Path, find: Finder = find_pictures) -> tuple[str, ...]:
     if not folder.is_dir():
         return ()
     names = list[str]()
-    for child in folder.iterdir():
+    for child in visible(folder):
         if child.is_dir():
             names += [child.name] if find(child) else []
             names += [f"{child.name}/{inner}" for inner in _class_names(child, find)]

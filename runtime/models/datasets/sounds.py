@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.files import visible
 
 SUFFIX = ".wav"
 SAMPLE_BYTES = 2
@@ -18,12 +19,12 @@ SAMPLE_BYTES = 2
 
 def find_sounds(folder: Path) -> list[Path]:
     """Sorted sound files directly in a folder, recognised by their suffix.  Empty if the folder does not exist."""
-    return sorted(file for file in folder.glob("*") if file.suffix.lower() == SUFFIX and file.is_file())
+    return [file for file in visible(folder) if file.suffix.lower() == SUFFIX and file.is_file()]
 
 
 def find_all_sounds(folder: Path) -> list[Path]:
     """Sorted sound files in a folder and below."""
-    return sorted(file for file in folder.rglob("*") if file.suffix.lower() == SUFFIX and file.is_file())
+    return [file for file in visible(folder, "**/*") if file.suffix.lower() == SUFFIX and file.is_file()]
 
 
 def read_rate_hz(file: Path) -> int:

@@ -1,0 +1,49 @@
+"""State dicts in the checkpoints of training programs, and the prefixes that wrappers add to their names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from drlctl.runtime.errors import InvalidModel
+
+_NESTED = ("state_dict", "model_state_dict", "model", "ema", "model_ema", "state_dict_ema", "ema_state_dict")
+"""Keys of the state dict in checkpoints of Lightning, timm, torchvision and MMEngine.  EMA: a moving average of the weights."""
+_WRAPPERS = ("module", "_orig_mod")
+"""Parts that DataParallel and torch.compile add to names, at any depth."""
+_LIGHTNING = "model."
+"""The usual attribute of a LightningModule for its network."""
+
+
+def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:
+    """The state dict in a checkpoint, with a memory of its own for each tensor.  Raises InvalidModel if it has none, or several."""
+    state = checkpoint
+    while isinstance(state, Mapping) and (keys := [key for key in _NESTED if isinstance(state.get(key), Mapping) and state[key]]):
+        if len(keys) > 1:
+            raise InvalidModel(
+                f"{path} must contain one set of weights, got {' and '.join(map(repr, keys))}; "
+                f"save the one that you want, like torch.save(checkpoint[{keys[-1]!r}], FILE)"
+            )
+        state = state[keys[0]]
+    entries = list(state.items()) if isinstance(state, Mapping) else []
+    if not entries or not all(isinstance(name, str) and isinstance(value, torch.Tensor) for name, value in entries):
+        raise InvalidModel(f"{path} must contain a state dict, which maps names to tensors; got {type(state).__name__}")
+    return {name: value.detach().clone().contiguous() for name, value in entries}
+
+
+def with_names_of(network: nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """The state dict with the network's names, where they differ only by wrappers.  No tensor is dropped."""
+    own = {_unwrapped(name): name for name in network.state_dict()}
+    given = {_unwrapped(name): value for name, value in state.items()}
+    if len(given) < len(state):  # a layer has the name of a wrapper
+        return state
+    while given and given.keys().isdisjoint(own) and all(name.startswith(_LIGHTNING) for name in given):
+        given = {name.removeprefix(_LIGHTNING): value for name, value in given.items()}
+    return {own.get(name, name): value for name, value in given.items()}
+
+
+def _unwrapped(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
