@@ -11,9 +11,6 @@ OPENVINO := $(VENV)/openvino
 # One thread per process: two processes with two threads each on two cores are several times slower than with one each.
 export OMP_NUM_THREADS ?= 1
 
-# Pretrained weights for the scenarios with photographs.
-WEIGHTS := $(or $(DRLCTL_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/drlctl)/weights/efficientnet_lite0.safetensors
-
 .DEFAULT_GOAL := help
 .PHONY: help demo test soak providers check bench docs clean install
 
@@ -22,7 +19,7 @@ help:  ## show this
 	@echo
 	@echo "Options: PYTHON=python3.12 picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
 
-demo: $(STAMP) $(if $(findstring grocery,$(ARGS)),$(WEIGHTS))  ## the main job: build, measure, train, serve, play live against eight other policies, report
+demo: $(STAMP)  ## the main job: build, measure, train, serve, play live against eight other policies, report
 	@echo "== drlctl demo $(ARGS)"
 	@$(BIN)/drlctl demo $(ARGS)
 
@@ -58,11 +55,6 @@ docs: $(STAMP)  ## the documentation site, in docs/_build/index.html; the first 
 	@echo "== sphinx-build"
 	@$(BIN)/python -m sphinx --fail-on-warning --keep-going --quiet docs docs/_build
 	@echo "open docs/_build/index.html"
-
-$(WEIGHTS): | $(STAMP)
-	@curl -fL --silent --show-error --create-dirs -o $@.part \
-	  $$($(BIN)/python -c 'from drlctl.runtime.models.recipes import RECIPES; print(RECIPES["grocery"].weights_url)')
-	@mv $@.part $@
 
 install: $(STAMP)  ## only make .venv
 	@echo "drlctl is installed. Next:"

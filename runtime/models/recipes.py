@@ -7,8 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.errors import DrlctlError, InvalidDataset
 from drlctl.runtime.files import below, cache_dir, data_dir, locked
+from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.variant_names import BuildOptions
 
 
@@ -19,7 +20,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     options: BuildOptions
     weights: str
     """Name of the file with pretrained weights, in the folder `weights` of the cache."""
-    weights_url: str
+    repository: str
+    """The repository of the Hugging Face hub from which the weights are downloaded if that file is missing."""
     places: tuple[str, ...]
     """Where the photographs can be in the folder of data sets: folders, or a .tar file."""
     source: str
@@ -38,14 +40,12 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
         return found[0] if found[0].is_dir() else _unpacked(found[0], self.options.name)
 
     def weights_file(self) -> Path:
-        """The pretrained weights.  Raises InvalidModel if they are missing."""
+        """The pretrained weights.  Raises errors like `hub.download`."""
         path = cache_dir() / "weights" / self.weights
-        if not path.is_file():
-            raise InvalidModel(
-                f"pretrained weights for {self.options.name!r} are missing; get them with: curl -fL --create-dirs -o {path}"
-                f" {self.weights_url}"
-            )
-        return path
+        try:
+            return path if path.is_file() else hub.download(self.repository, hub.WEIGHTS)
+        except DrlctlError as exc:
+            raise type(exc)(f"{exc}; or save {hub.WEIGHTS} of {self.repository} as {path}") from exc
 
 
 def _unpacked(archive: Path, name: str) -> Path:
@@ -70,7 +70,7 @@ RECIPES = {
         architecture="efficientnet-lite0",
         options=BuildOptions(name="grocery", num_exits=2, variants=("fp32", "int8", "robust", "robust+int8", "narrow", "narrow+int8")),
         weights="efficientnet_lite0.safetensors",
-        weights_url="https://huggingface.co/timm/efficientnet_lite0.ra_in1k/resolve/main/model.safetensors",
+        repository="timm/efficientnet_lite0.ra_in1k",
         places=(
             "GroceryStoreDataset",
             "grocery",

@@ -18,7 +18,7 @@ _SUFFIX = ".spec.json"
 def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     """The specification of a model.  One with a recipe is registered at the first use.
 
-    Raises UnknownModel for a name that is unknown, and for a recipe InvalidDataset or InvalidModel if its files are missing.
+    Raises UnknownModel for a name that is unknown, and for a recipe the errors of `photographs` and `weights_file`.
     """
     if name in ZOO:
         return ZOO[name]

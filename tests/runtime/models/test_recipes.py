@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import io
+import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.errors import InvalidDataset, MissingExtra
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.recipes import RECIPES
 from drlctl.runtime.models.registry import find_spec
 
@@ -28,8 +31,18 @@ def test_what_is_missing_is_named_with_its_source(tmp_path: Path, monkeypatch: p
     with pytest.raises(InvalidDataset, match="has none of"):
         find_spec("grocery")
     (tmp_path / "GroceryStoreDataset").mkdir()
-    with pytest.raises(InvalidModel, match=r"curl .*cache/weights/efficientnet_lite0\.safetensors"):
+    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
+    with pytest.raises(MissingExtra, match=r"drlctl\[hub\].*cache/weights/efficientnet_lite0\.safetensors"):
         find_spec("grocery")
+
+
+@pytest.mark.usefixtures("_empty_cache")
+def test_weights_come_from_the_cache_or_the_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub, "download", Path)
+    assert RECIPES["grocery"].weights_file() == Path("timm/efficientnet_lite0.ra_in1k/model.safetensors")
+    own = tmp_path / "cache/weights/efficientnet_lite0.safetensors"
+    write_atomically(own, b"")
+    assert RECIPES["grocery"].weights_file() == own
 
 
 @pytest.mark.usefixtures("_empty_cache")

@@ -1,0 +1,179 @@
+"""Models of the Hugging Face hub, named `hf://OWNER/NAME[@REVISION][/PATH.onnx]`.
+
+Only configurations, safetensors and ONNX files are downloaded, into the cache of huggingface_hub.  No code of a repository is executed.
+"""
+
+from __future__ import annotations
+
+import importlib
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, config_folder, read_config
+
+if TYPE_CHECKING:
+    from torch import nn
+
+SCHEME = "hf://"
+WEIGHTS = "model.safetensors"
+
+_TARGET = re.compile(rf"{SCHEME}(?P<repository>[\w.-]+/[\w.-]+)(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?")
+_ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
+"""The names that transformers gives to its weights, also if they are in several files."""
+_CACHES = ("past_key_values", "cache_params")
+"""Outputs of transformers that only speed up a further call."""
+
+
+class Fetched(NamedTuple):
+    """A model on this host."""
+
+    name: str
+    """The repository's name, without its owner."""
+    folder: Path
+    """The folder with the configuration, and with the weights for `network`."""
+    onnx_file: Path | None
+
+
+def fetch(target: str) -> Fetched:
+    """Download the ONNX file that the target names, else the repository's safetensors, else its only ONNX file.
+
+    Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and like `download`.
+    """
+    parts = _TARGET.fullmatch(target)
+    if parts is None:
+        raise UnknownModel(f"expected {SCHEME}OWNER/NAME[@REVISION][/PATH.onnx], like {SCHEME}microsoft/resnet-50; got {target!r}")
+    repository = parts["repository"]
+    with _hub(target) as hub:
+        listing = hub.model_info(repository, revision=parts["revision"])
+    files = {file.rfilename for file in listing.siblings}
+    name = repository.partition("/")[2]
+
+    def get(*wanted: str) -> list[Path]:
+        return [download(repository, file, listing.sha) for file in wanted if file in files]
+
+    weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
+    if weights and CONFIG in files and not parts["path"]:
+        folder = get(CONFIG, PREPROCESSOR)[0].parent
+        _loadable_config(folder, target)
+        get(*weights)
+        return Fetched(name, folder, None)
+    path = _choose_graph(target, parts["path"], sorted(file for file in files if file.endswith(".onnx")))
+    place = posixpath.dirname(path)
+    [onnx_file] = get(path)
+    get(*(posixpath.normpath(posixpath.join(place, file)) for file in _external_data(onnx_file)))
+    get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in (CONFIG, PREPROCESSOR)))
+    return Fetched(name, config_folder(onnx_file), onnx_file)
+
+
+def download(repository: str, file: str, revision: str | None = None) -> Path:
+    """One file of a repository.  Raises UnknownModel, MissingExtra, and PeerLost if the hub does not answer."""
+    with _hub(f"{SCHEME}{repository}/{file}") as hub:
+        return Path(hub.hf_hub_download(repository, file, revision=revision))
+
+
+def network(folder: str) -> nn.Module:
+    """The trained network of transformers or timm in a folder, in float32 and evaluation mode.  Raises InvalidModel and MissingExtra."""
+    config = _loadable_config(Path(folder), folder)
+    made = _timm_network(folder) if "pretrained_cfg" in config else _transformers_network(folder, str(config["architectures"][0]))
+    return made.float().eval()
+
+
+def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:
+    if path and path not in graphs:
+        raise UnknownModel(f"{target}: {unknown_name('ONNX file', path, graphs)}")
+    if not graphs:
+        raise InvalidModel(
+            f"{target} has neither an ONNX file nor {CONFIG} with {WEIGHTS}; other files, such as pytorch_model.bin, can contain code;"
+            " export the model to ONNX"
+        )
+    if not path and len(graphs) > 1:
+        raise InvalidModel(f"{target} has several ONNX files: {', '.join(graphs)}; name one, like {target}/{graphs[0]}")
+    return path or graphs[0]
+
+
+def _external_data(onnx_file: Path) -> set[str]:
+    """Names of the files in which a graph has its weights."""
+    onnx = _package("onnx", "train")
+    try:
+        model = onnx.load(onnx_file, load_external_data=False)
+    except Exception as exc:
+        raise InvalidModel(f"{onnx_file} is not an ONNX file: {exc}") from exc
+    tensors = onnx.external_data_helper._get_all_tensors(model)  # also those in attributes and subgraphs
+    return {entry.value for tensor in tensors for entry in tensor.external_data if entry.key == "location"}
+
+
+def _loadable_config(folder: Path, what: str) -> dict[str, Any]:
+    config = read_config(folder)
+    advice = f"export the model to ONNX, or name an ONNX file of the hub: {SCHEME}OWNER/NAME/PATH.onnx"
+    if "auto_map" in config:
+        raise InvalidModel(f"{what} needs code of its own (auto_map in {CONFIG}), which drlctl never executes; {advice}")
+    if "quantization_config" in config:
+        raise InvalidModel(f"{what} has weights that only a quantisation library can load (quantization_config in {CONFIG}); {advice}")
+    architectures = config.get("architectures")
+    if "pretrained_cfg" not in config and not (isinstance(architectures, list) and architectures):
+        raise InvalidModel(f"{CONFIG} of {what} must have `architectures` (transformers) or `pretrained_cfg` (timm); {advice}")
+    return config
+
+
+def _timm_network(folder: str) -> nn.Module:
+    made = _package("timm", "timm").create_model(f"local-dir:{folder}", pretrained=False)  # timm's own loader also reads pickles
+    state = _package("safetensors.torch", "train").load_file(Path(folder) / WEIGHTS)
+    made.load_state_dict(state)
+    return made
+
+
+def _transformers_network(folder: str, architecture: str) -> nn.Module:
+    transformers = _package("transformers", "hub")
+    kind = getattr(transformers, architecture, None)
+    if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
+        raise InvalidModel(
+            f"{architecture!r} in {Path(folder) / CONFIG} is no network of transformers {transformers.__version__};"
+            " upgrade transformers, or export the model to ONNX"
+        )
+    transformers.utils.logging.disable_progress_bar()
+    try:
+        # The attention is chosen here, because a configuration can name code on the hub for it.
+        made, report = getattr(transformers, architecture).from_pretrained(
+            folder, dtype="float32", attn_implementation="eager", use_safetensors=True, local_files_only=True, output_loading_info=True
+        )
+    except ImportError as exc:
+        raise MissingExtra(f"{architecture} needs another package: {' '.join(str(exc).split())}") from exc
+    if missing := sorted(report["missing_keys"]):
+        raise InvalidModel(f"{folder} lacks weights of {architecture}, which would be random: {', '.join(missing[:5])}")
+    made.config.use_cache = False
+
+    def answer(_module: nn.Module, _inputs: object, outputs: Mapping[str, Any]) -> dict[str, Any]:
+        if architecture.endswith("ForObjectDetection"):
+            return {name: outputs[name] for name in ("logits", "pred_boxes")}
+        return {name: value for name, value in outputs.items() if name not in _CACHES}
+
+    made.register_forward_hook(answer)  # unlike a wrapper, a hook keeps the names of the arguments
+    return made
+
+
+def _package(name: str, extra: str) -> Any:
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as exc:
+        raise MissingExtra(f"this model needs {exc.name}: pip install 'drlctl[{extra}]'") from exc
+
+
+@contextmanager
+def _hub(what: str) -> Iterator[Any]:
+    """The package huggingface_hub, with drlctl's errors in place of its own."""
+    hub = _package("huggingface_hub", "hub")
+    try:
+        yield hub
+    except Exception as exc:  # the classes for failed connections depend on its version
+        reason = str(exc).strip().partition("\n")[0]
+        status = getattr(getattr(exc, "response", None), "status_code", None)
+        if status in {401, 403, 404} or isinstance(exc, hub.errors.HFValidationError):
+            raise UnknownModel(
+                f"the hub does not offer {what}: {reason}; check its name and revision; a private or gated model needs `hf auth login`"
+            ) from exc
+        raise PeerLost(f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT}") from exc

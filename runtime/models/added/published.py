@@ -1,0 +1,348 @@
+"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of Ultralytics.
+
+If drlctl cannot reproduce a step of the maker's preprocessing, the nearest settings have the origin ASSUMED, or are left out.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import math
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.added.settings import ASSUMED, Settings, Source
+
+CONFIG = "config.json"
+PREPROCESSOR = "preprocessor_config.json"
+METADATA = "metadata of Ultralytics"
+
+T = TypeVar("T")
+Side = Annotated[int, Meta(gt=0, le=2**14)]
+Pair = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]  # msgspec 0.23 crashes on Side | tuple[Side, Side] | Struct
+Channels = Annotated[int, Meta(gt=0, le=2**10)]
+Number = Annotated[float, Meta(ge=-1e6, le=1e6)]
+Positive = Annotated[float, Meta(ge=1e-6, le=1e6)]
+Share = Annotated[float, Meta(ge=0.01, le=2)]
+
+
+def published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list[Source]:
+    """The settings in the metadata of an ONNX file and in a model's folder, the most specific first.
+
+    Raises InvalidModel for a value of the wrong type.  A `config.json` of another program is ignored.
+    """
+    sources = _ultralytics(metadata)
+    if folder is not None:
+        config = read_config(folder)
+        if (folder / PREPROCESSOR).is_file():
+            sources += _preprocessor(folder / PREPROCESSOR, str(config.get("model_type")))
+        if "pretrained_cfg" in config:
+            sources += _timm(_checked(config, _Timm, folder / CONFIG))
+        elif config.keys() & {"architectures", "id2label"}:
+            sources.append(Source(CONFIG, _meaning(_checked(config, _Transformers, folder / CONFIG))))
+    return sorted((source for source in sources if source.settings != Settings()), key=lambda source: source.origin == ASSUMED)
+
+
+def config_folder(onnx_file: Path) -> Path:
+    """The folder with the configuration of an ONNX file.  Links are not resolved, because the hub's cache consists of links."""
+    folder = onnx_file.absolute().parent
+    has_own = (folder / CONFIG).is_file() or (folder / PREPROCESSOR).is_file()
+    return folder.parent if folder.name == "onnx" and not has_own else folder
+
+
+def read_config(folder: Path) -> dict[str, Any]:
+    """The content of a folder's `config.json`.  Empty if there is none, or if it is no JSON object."""
+    try:
+        return _read(folder / CONFIG) if (folder / CONFIG).is_file() else {}
+    except InvalidModel:
+        return {}
+
+
+def _read(path: Path) -> dict[str, Any]:
+    """The entries of a JSON object that are not null.  Python's parser is needed, because transformers writes `Infinity`."""
+    try:
+        content = json.loads(path.read_bytes())
+    except (OSError, ValueError, RecursionError) as exc:
+        raise InvalidModel(f"cannot read {path} as JSON: {exc}; correct or remove it") from exc
+    return {key: value for key, value in _checked(content, dict[str, Any], path).items() if value is not None}
+
+
+def _checked(content: object, kind: type[T], place: object) -> T:
+    try:
+        return msgspec.convert(content, kind, str_keys=True)
+    except msgspec.ValidationError as exc:
+        raise InvalidModel(f"{place} has an invalid value: {exc}; correct or remove it") from exc
+
+
+def _names(labels: Mapping[int, str]) -> tuple[str, ...] | None:
+    """Names in the order of their numbers.  None if the numbers have gaps, or the names are the placeholders of transformers."""
+    if sorted(labels) != list(range(len(labels))) or all(name == f"LABEL_{number}" for number, name in labels.items()):
+        return None
+    return tuple(labels[number] for number in range(len(labels)))
+
+
+# ----------------------------------------------------------------
+# transformers: preprocessor_config.json
+
+
+class _Size(Struct, frozen=True):
+    height: Side | None = None
+    width: Side | None = None
+    shortest_edge: Side | None = None
+    longest_edge: Side | None = None
+
+
+class _Processor(Struct, frozen=True):
+    """The keys of the file, with the defaults that most classes have."""
+
+    do_resize: bool = True
+    size: Side | Pair | _Size | None = None
+    resample: int | None = None
+    do_center_crop: bool = False
+    crop_size: Side | Pair | _Size = 224
+    crop_pct: Share = 0.875
+    pad_size: Any = None
+    do_rescale: bool = True
+    rescale_factor: Positive = 1 / 255
+    do_normalize: bool = True
+    image_mean: Number | tuple[Number, ...] | None = None
+    image_std: Positive | tuple[Positive, ...] | None = None
+    do_flip_channel_order: bool = False
+    sampling_rate: Annotated[int, Meta(gt=0, le=10**6)] = 16_000
+
+
+_HALF = {"image_mean": 0.5, "image_std": 0.5}
+_IMAGENET = {"image_mean": (0.485, 0.456, 0.406), "image_std": (0.229, 0.224, 0.225)}
+_OPENAI = {"image_mean": (0.48145466, 0.4578275, 0.40821073), "image_std": (0.26862954, 0.26130258, 0.27577711)}
+_DEFAULTS: dict[str, dict[str, Any]] = {
+    name: defaults
+    for names, defaults in {
+        "vit": _HALF | {"size": (224, 224), "resample": 2},
+        "beit siglip": _HALF | {"size": (224, 224), "resample": 3},
+        "deit": _HALF | {"size": (256, 256), "resample": 3, "do_center_crop": True},
+        "bit clip": _OPENAI | {"size": {"shortest_edge": 224}, "resample": 3, "do_center_crop": True},
+        "convnext": _HALF | {"size": {"shortest_edge": 384}, "resample": 3},
+        "mobilenetv1 mobilenetv2": _HALF | {"size": {"shortest_edge": 256}, "resample": 2, "do_center_crop": True},
+        "mobilevit": {
+            "size": {"shortest_edge": 224},
+            "resample": 3,
+            "do_center_crop": True,
+            "crop_size": 256,
+            "do_flip_channel_order": True,
+        },
+        "segformer": _IMAGENET | {"size": (512, 512), "resample": 2},
+        "detr conditionaldetr deformabledetr yolos": _IMAGENET | {"size": {"shortest_edge": 800, "longest_edge": 1333}, "resample": 2},
+        "rtdetr": _IMAGENET | {"size": (640, 640), "resample": 2, "do_normalize": False},
+    }.items()
+    for name in names.split()
+}
+"""Image processors whose steps are known -> their defaults.  Source: their classes in transformers 5.27."""
+_RESAMPLE = {0: "nearest", 1: "lanczos", 2: "bilinear", 3: "bicubic"}
+"""Source: `PIL.Image.Resampling`."""
+_CONVNEXT_STRETCHES = 384
+"""From this size on, ConvNextImageProcessor does not crop."""
+
+
+def _preprocessor(path: Path, model_type: str) -> list[Source]:
+    content = _read(path)
+    key = "image_processor_type" if "image_processor_type" in content else "feature_extractor_type"
+    named = _checked(content.get(key, ""), str, f"{key} in {path}")
+    kind = re.sub(r"(ImageProcessor|FeatureExtractor).*|_", "", named or model_type).lower()
+    defaults = _DEFAULTS.get(kind, {})
+    processor = _checked(defaults | content, _Processor, path)
+    if kind == "wav2vec2":
+        return [Source(PREPROCESSOR, Settings(sampling_rate_hz=processor.sampling_rate, standardise=processor.do_normalize))]
+    if not defaults and not content.keys() & {"size", "image_mean"}:
+        return []
+    if kind == "mobilevit":
+        processor = replace(processor, do_normalize=False)  # it has no such step
+    geometry, exact = _geometry(processor, kind)
+    interpolation = None if processor.resample is None else _RESAMPLE.get(processor.resample)
+    may_have_own_steps = bool(named) and not defaults
+    return [
+        Source(PREPROCESSOR if exact and defaults else ASSUMED, geometry),
+        Source(ASSUMED if may_have_own_steps else PREPROCESSOR, replace(_values(processor), interpolation=interpolation)),
+    ]
+
+
+def _geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
+    """The settings for resizing and cropping, and whether they give exactly the processor's picture."""
+    if not processor.do_resize or processor.size is None:
+        return Settings(), False
+    size = _as_size(processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict))
+    crop = _sides(_as_size(processor.crop_size, square=True)) if processor.do_center_crop else None
+    plain = processor.pad_size is None and size.longest_edge is None and (crop is not None or not processor.do_center_crop)
+    if sides := _sides(size):
+        if crop in {None, sides}:
+            return Settings(size=sides, fit="stretch"), plain
+        return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False  # it stretches, and then crops
+    side = size.shortest_edge
+    if side is None:
+        return Settings(), False
+    if crop:
+        return Settings(size=crop, fit="crop", resize=side, rounding="down"), plain and side >= max(crop) and kind != "convnext"
+    if kind == "convnext" and side < _CONVNEXT_STRETCHES:
+        resize = int(side / processor.crop_pct)
+        return Settings(size=(side, side), fit="crop", resize=resize, rounding="down"), plain and resize >= side
+    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"  # the others keep each picture's proportions
+
+
+def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
+    """`square`: whether a single number means both sides, or the shorter one."""
+    if isinstance(size, int):
+        return _Size(size, size) if square else _Size(shortest_edge=size)
+    return _Size(*size) if isinstance(size, tuple) else size
+
+
+def _sides(size: _Size) -> tuple[int, int] | None:
+    return (size.height, size.width) if size.height and size.width else None
+
+
+def _values(processor: _Processor) -> Settings:
+    """The settings that turn pixels into the network's numbers."""
+
+    def per_channel(value: float | tuple[float, ...] | None) -> tuple[float, ...] | None:
+        values = (value,) * 3 if isinstance(value, float | int) else value
+        return values[::-1] if values and processor.do_flip_channel_order else values or None
+
+    return Settings(
+        colours="bgr" if processor.do_flip_channel_order else "rgb",
+        scale=processor.rescale_factor if processor.do_rescale else 1.0,
+        mean=per_channel(processor.image_mean if processor.do_normalize else 0.0),
+        std=per_channel(processor.image_std if processor.do_normalize else 1.0),
+    )
+
+
+# ----------------------------------------------------------------
+# transformers: config.json
+
+
+class _Transformers(Struct, frozen=True):
+    architectures: tuple[str, ...] = ()
+    model_type: str = ""
+    problem_type: str = ""
+    id2label: dict[int, str] = {}
+
+
+_BOXES = {
+    **dict.fromkeys(("detr", "table-transformer", "yolos"), "detr"),
+    **dict.fromkeys(("conditional_detr", "d_fine", "deformable_detr", "rt_detr", "rt_detr_v2"), "rt-detr"),
+}
+"""Type of a detector -> layout of its boxes.  Source: `post_process_object_detection` of its processor, whose threshold is 0.5."""
+_ANSWERS = {
+    **dict.fromkeys(("AudioClassification", "ImageClassification", "ImageClassificationWithTeacher", "SequenceClassification"), "class"),
+    **dict.fromkeys(("CTC", "TokenClassification"), "sequence"),
+    "SemanticSegmentation": "map",
+}
+"""The end of a class's name, after "For" -> the kind of its answer."""
+
+
+def _meaning(config: _Transformers) -> Settings:
+    classes = _names(config.id2label)
+    if not config.architectures:
+        return Settings(classes=classes)
+    task = config.architectures[0].rpartition("For")[2]
+    if task == "ObjectDetection" and config.model_type in _BOXES:
+        return Settings(answer="boxes", boxes=_BOXES[config.model_type], classes=classes, min_confidence=0.5, max_overlap=1.0)
+    answer = _ANSWERS.get(task)
+    if answer == "class" and config.problem_type == "multi_label_classification":
+        answer = "labels"
+    elif answer is None or config.problem_type == "regression" or len(config.id2label) == 1:  # one output may be a score of any kind
+        return Settings(answer="tensors")
+    return Settings(answer=answer, output="logits", scores="logits", classes=classes)
+
+
+# ----------------------------------------------------------------
+# timm: config.json
+
+
+class _Pretrained(Struct, frozen=True):
+    """The defaults are those of `timm.models.PretrainedCfg`."""
+
+    input_size: tuple[Channels, Side, Side] = (3, 224, 224)
+    interpolation: str = "bicubic"
+    crop_pct: Share = 0.875
+    crop_mode: str = "center"
+    mean: tuple[Number, ...] = _IMAGENET["image_mean"]
+    std: tuple[Positive, ...] = _IMAGENET["image_std"]
+    tag: str | None = None
+
+
+class _Timm(Struct, frozen=True):
+    pretrained_cfg: _Pretrained
+    num_classes: int = 0
+    label_names: list[str] | dict[int, str] = []
+
+
+def _timm(config: _Timm) -> list[Source]:
+    """Source: `timm.data.transforms_factory.transforms_imagenet_eval`."""
+    given = config.pretrained_cfg
+    size = given.input_size[1:]
+    if given.crop_mode == "squash" and given.crop_pct == 1:
+        geometry = Source(CONFIG, Settings(size=size, fit="stretch"))
+    else:
+        exact = given.crop_mode == "center" and size[0] == size[1] and given.crop_pct <= 1
+        resize = math.floor(min(size) / given.crop_pct)
+        geometry = Source(CONFIG if exact else ASSUMED, Settings(size=size, fit="crop", resize=resize, rounding="even"))
+    interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
+    rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, answer="tensors")
+    if config.num_classes > 1:
+        labels = config.label_names if isinstance(config.label_names, dict) else dict(enumerate(config.label_names))
+        rest = replace(rest, answer="class", scores="logits", classes=_names(labels) or _imagenet_names(config))
+    return [geometry, Source(CONFIG, rest)]
+
+
+def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
+    """The names that timm has for a network whose tag ends with a part of ImageNet, such as "a1_in1k".  None without timm."""
+    if not re.search(r"in\d+k(_\d+)?$", config.pretrained_cfg.tag or ""):
+        return None
+    try:
+        from timm.data import ImageNetInfo, infer_imagenet_subset
+    except (ImportError, RuntimeError):  # RuntimeError: torchvision does not fit torch
+        return None
+    subset = infer_imagenet_subset({"num_classes": config.num_classes})
+    return tuple(ImageNetInfo(subset).label_descriptions()) if subset else None
+
+
+# ----------------------------------------------------------------
+# Ultralytics: metadata of the ONNX file
+
+
+def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
+    """Source: `LetterBox`, `classify_transforms` and the defaults for predictions in ultralytics 8.4."""
+    if not metadata.keys() >= {"task", "names", "imgsz"}:
+        return []
+
+    def entry(key: str, kind: type[T], default: str = "") -> T:
+        place = f"{key!r} in the metadata of the ONNX file"
+        try:
+            return _checked(ast.literal_eval(metadata.get(key, default)), kind, place)
+        except InvalidModel:
+            raise
+        except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError) as exc:
+            raise InvalidModel(f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model again") from exc
+
+    size = entry("imgsz", tuple[Side, Side])
+    classes = _names(entry("names", dict[int, str]))
+    channels = entry("channels", Channels, "3")
+    settings = Settings(size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels)
+    if metadata["task"] == "classify":
+        fit = Settings(fit="crop", resize=size[0], rounding="even") if size[0] == size[1] else Settings(fit="stretch")
+        settings = replace(settings, interpolation="bilinear", answer="class", scores="probabilities", classes=classes)
+        return [Source(METADATA, fit), Source(METADATA, settings)]
+    settings = replace(settings, interpolation="opencv", answer="tensors")
+    if re.search("rt-?detr", metadata.get("head", "") + metadata.get("description", ""), re.IGNORECASE):
+        return [Source(METADATA, replace(settings, fit="stretch"))]
+    settings = replace(settings, fit="letterbox", padding=114)
+    if metadata["task"] == "detect":
+        final = entry("end2end", bool, "False") or entry("args", dict[str, Any], "{}").get("nms")
+        settings = replace(settings, answer="boxes", classes=classes, min_confidence=0.25)
+        settings = replace(settings, boxes="rows", max_overlap=1.0) if final else replace(settings, boxes="yolov8", max_overlap=0.7)
+    return [Source(METADATA, settings)]
