@@ -11,14 +11,15 @@ import math
 import tempfile
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, overload
+from typing import Annotated, Any, Literal, NamedTuple, overload
 
+import msgspec
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageOps
 
-from drlctl.runtime.errors import InvalidDataset, InvalidPicture
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
 from drlctl.runtime.files import cache_dir
 
 Mode = Literal["L", "RGB"]
@@ -29,6 +30,8 @@ FORMATS = ("AVIF", "BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 """Accepted formats.  Pillow supports more, but uses external programs for some."""
 MAX_PIXELS = 64_000_000
 """Larger pictures are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
+MAX_SIDE = 65_535
+"""As in the JPEG format.  Pillow needs memory for each row, however short it is."""
 Buffer = bytes | memoryview
 """The content of a file."""
 
@@ -37,6 +40,8 @@ MAX_BYTES = 2**31
 REDUCING_GAP = 2
 """A JPEG file is decoded at a lower resolution if that is still at least this multiple of the size to which it is resized."""
 
+_ROUNDING_ERROR = 1e-6
+"""Added before a length is rounded down, so that 223.99999999 counts as 224."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
 """Pillow's modes for greyscale with 16 bits.  It also uses the 32-bit mode "I" for them."""
 _GREY = frozenset({"1", "L", "LA"}) | _DEEP
@@ -75,27 +80,146 @@ def find_all_pictures(folder: Path) -> list[Path]:
     return found
 
 
+class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The preprocessing of pictures for a network: how they get the size of its input, and which values it expects."""
+
+    fit: Literal["crop", "stretch", "letterbox", "pad"] = "crop"
+    """crop: cover the input, and keep the centre.  stretch: change the proportions.  letterbox: keep the proportions, and pad on both
+    sides.  pad: the same, but on the right or below."""
+    resize: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIDE)] = 0
+    """Length of the shorter side before a crop.  0, or too short: the least that covers the input."""
+    rounding: Literal["even", "down"] = "even"
+    """Of a crop's offset if the rest is odd: to the even number as in torchvision and timm, or down as in transformers."""
+    padding: Annotated[int, msgspec.Meta(ge=0, le=255)] = 114
+    """Grey level of the padding.  Source: the letterbox of Ultralytics and of YOLOX."""
+    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv"] = "bilinear"
+    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear between the four nearest pixels."""
+    colours: Literal["rgb", "bgr"] = "rgb"
+    scale: float = 1 / 255
+    """The network gets (level * scale - mean) / std, for levels of 0 to 255."""
+    mean: tuple[float, ...] = (0.0,)
+    """Of each channel in the network's order, or one for all."""
+    std: tuple[float, ...] = (1.0,)
+
+    def __post_init__(self) -> None:
+        numbers = (self.scale, *self.mean, *self.std)
+        if not ({len(self.mean), len(self.std)} <= {1, 3} and min(self.scale, *self.std) > 0 and all(map(math.isfinite, numbers))):
+            raise InvalidConfig(
+                "mean and std must have one number, or one for each channel, and scale and std must be positive;"
+                f" got {self.mean}, {self.std} and the scale {self.scale}"
+            )
+
+    def check_channels(self, channels: int) -> None:
+        """Raise InvalidConfig unless mean and std fit pictures with so many channels."""
+        if not {len(self.mean), len(self.std)} <= {1, channels}:
+            raise InvalidConfig(f"the network's pictures have {channels} channels, got the mean {self.mean} and the std {self.std}")
+
+    def affine(self) -> tuple[np.ndarray, np.ndarray]:
+        """Gain and offset that turn levels into the network's values, each float32 [1, C or 1, 1, 1]."""
+        mean, std = (np.reshape(numbers, (1, -1, 1, 1)) for numbers in (self.mean, self.std))
+        return (self.scale / std).astype(np.float32), (-mean / std).astype(np.float32)
+
+
+IMAGENET = PictureSpec(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
+"""The normalisation of most networks for colour photographs.  Source: torchvision's pretrained models."""
+
+
+class Placement(NamedTuple):
+    """Size and position of a resized picture in the network's input, in pixels.  It starts outside if it is cropped."""
+
+    width: int
+    height: int
+    left: int = 0
+    top: int = 0
+
+
 class Frame(NamedTuple):
-    """The size that pictures get: the shorter side is resized, then the centre is cropped."""
+    """The size that pictures get, and how they get it."""
 
     height: int
     width: int
-    resize: int = 0
-    """Length of the shorter side before the crop.  0, or too short: the least that covers the frame."""
+    spec: PictureSpec = PictureSpec()
 
-    def fit(self, image: Image.Image) -> Image.Image:
-        """The resized and cropped picture."""
-        scale = max(self.resize / min(image.size), self.width / image.width, self.height / image.height)
-        size = max(self.width, round(image.width * scale)), max(self.height, round(image.height * scale))
-        left, top = (size[0] - self.width) // 2, (size[1] - self.height) // 2
-        resized = image if size == image.size else image.resize(size, Image.Resampling.BILINEAR)
-        return resized.crop((left, top, left + self.width, top + self.height))
+    def place(self, width: int, height: int) -> Placement:
+        """Where a picture of this size comes to lie."""
+        scales = self.width / width, self.height / height
+        if self.spec.fit == "stretch":
+            return Placement(self.width, self.height)
+        if self.spec.fit == "crop":
+            scale = max(self.spec.resize / min(width, height), *scales)
+            width, height = (int(side * scale + _ROUNDING_ERROR) for side in (width, height))
+            rounded = round if self.spec.rounding == "even" else math.floor
+            return Placement(width, height, -rounded((width - self.width) / 2), -rounded((height - self.height) / 2))
+        if self.spec.fit == "pad":
+            return Placement(*(max(1, int(side * min(scales) + _ROUNDING_ERROR)) for side in (width, height)))
+        width, height = (max(1, round(side * min(scales))) for side in (width, height))
+        return Placement(width, height, (self.width - width) // 2, (self.height - height) // 2)
+
+    def seen_share(self, width: int, height: int) -> float:
+        """Share of a picture of this size that is inside the frame."""
+        placed = self.place(width, height)
+        return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
+
+    def to_picture(self, corners: np.ndarray, width: int, height: int) -> np.ndarray:
+        """Corners x1, y1, x2, y2 in the frame, [N, 4] -> the same in the picture of this size, and within it."""
+        placed = self.place(width, height)
+        sides = np.array([width, height] * 2)
+        return np.clip((corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2), 0, sides)
+
+    def fit(self, image: Image.Image, placed: Placement | None = None) -> Image.Image:
+        """The picture with the frame's size.  `placed`: by default as for the picture's present size.
+
+        Only the part that remains is resized, because a picture of 1 x 5,000 pixels would otherwise grow to a gigabyte.
+        """
+        placed = placed or self.place(*image.size)
+        size = min(self.width, placed.width), min(self.height, placed.height)
+        left, top = max(0, -placed.left), max(0, -placed.top)
+        x1, x2 = (x * image.width / placed.width for x in (left, left + size[0]))
+        y1, y2 = (y * image.height / placed.height for y in (top, top + size[1]))
+        if self.spec.interpolation == "opencv":
+            resized = _resize_like_opencv(image, size, (x1, y1, x2, y2))
+        else:
+            resized = image.resize(size, Image.Resampling[self.spec.interpolation.upper()], (x1, y1, x2, y2))
+        if size == (self.width, self.height):
+            return resized
+        padded = Image.new("L", (self.width, self.height), self.spec.padding).convert(image.mode)
+        padded.paste(resized, (placed.left, placed.top))
+        return padded
 
     def reduce(self, image: Image.Image) -> None:
-        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more."""
-        needed = REDUCING_GAP * max(self.height, self.width, self.resize) / min(image.size)
-        if needed < 1:
+        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more, if the filter averages."""
+        needed = REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(image.size)
+        if needed < 1 and self.spec.interpolation not in ("nearest", "opencv"):
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
+
+
+def _resize_like_opencv(image: Image.Image, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
+    """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does."""
+    values = np.asarray(image)
+    for axis, count, start, stop in ((0, size[1], box[1], box[3]), (1, size[0], box[0], box[2])):
+        last = values.shape[axis] - 1
+        centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, last)
+        before = centres.astype(np.intp)
+        shares = (centres - before).astype(np.float32).reshape(-1, *[1] * (values.ndim - 1 - axis))
+        values = values.take(before, axis) * (1 - shares) + values.take(np.minimum(before + 1, last), axis) * shares
+    return Image.fromarray((values + 0.5).astype(np.uint8))
+
+
+class PictureHeader(NamedTuple):
+    """What a picture file says about itself."""
+
+    width: int
+    """Of the upright picture."""
+    height: int
+    is_animated: bool
+    """Whether it has further frames or pages, which are not read."""
+
+
+def read_header(source: Path | Buffer) -> PictureHeader:
+    """The header of a picture file, or of its content.  Raises InvalidPicture."""
+    with _opened(source) as image:
+        width, height = reversed(image.size) if _is_on_its_side(image) else image.size
+        return PictureHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
 
 
 def are_grey(files: Sequence[Path]) -> bool:
@@ -113,14 +237,19 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
     Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`.
     """
     with _opened(source, max_pixels) as image:
+        full_size = image.size
         if frame is not None:
             frame.reduce(image)
-        shown = _eight_bits(_upright(image), image.format)
+        decoded_size = image.size
+        _turn_upright(image)
+        if image.size != decoded_size:
+            full_size = full_size[::-1]
+        shown = _eight_bits(image, image.format)
         if shown.has_transparency_data:
-            shown = shown.convert("RGBA")
-            shown = Image.alpha_composite(Image.new("RGBA", shown.size, "white"), shown)
-        shown = shown.convert(mode)
-        return shown if frame is None else frame.fit(shown)
+            shown = _on_white(shown)
+        if frame is None:
+            return shown.convert(mode)
+        return frame.fit(shown if shown.mode == mode else shown.convert(mode), frame.place(*full_size))
 
 
 def read_file(file: Path) -> np.ndarray:
@@ -205,13 +334,27 @@ def _size(picture: np.ndarray) -> str:
     return f"{picture.shape[2]}x{picture.shape[1]}"
 
 
-def _upright(image: Image.Image) -> Image.Image:
-    """The picture rotated by its EXIF orientation, if that can be read."""
+def _turn_upright(image: Image.Image) -> None:
+    """Rotate the picture by its EXIF orientation, if that can be read."""
     image.load()
+    with suppress(Exception):  # Pillow raises errors of many kinds for damaged metadata
+        ImageOps.exif_transpose(image, in_place=True)
+
+
+def _is_on_its_side(image: Image.Image) -> bool:
+    """Whether `_turn_upright` exchanges width and height.  For TIFF files, Pillow has done that already."""
     try:
-        return ImageOps.exif_transpose(image)
-    except Exception:  # noqa: BLE001  # Pillow raises errors of many kinds for damaged metadata
-        return image
+        return image.format != "TIFF" and image.getexif().get(ExifTags.Base.Orientation) in (5, 6, 7, 8)
+    except Exception:  # noqa: BLE001  # as above
+        return False
+
+
+def _on_white(image: Image.Image) -> Image.Image:
+    """A picture with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
+    front = image if image.mode == "RGBA" else image.convert("RGBA")
+    white = Image.new("RGB", image.size, "white")
+    white.paste(front, mask=front)
+    return white
 
 
 def _eight_bits(image: Image.Image, kind: str | None) -> Image.Image:
@@ -231,8 +374,8 @@ def _opened(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Ima
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
     try:
         with Image.open(source if isinstance(source, Path) else io.BytesIO(source), formats=FORMATS) as image:
-            if image.width * image.height > max_pixels:
-                raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed")
+            if image.width * image.height > max_pixels or max(image.size) > MAX_SIDE:
+                raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and {MAX_SIDE} on a side")
             yield image
     except Exception as exc:
         name = str(source) if isinstance(source, Path) else f"the file of {len(source)} bytes"

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 BAR_CHARS = 40
 SHOWN_OBJECTS = 5
+SHOWN_VALUES = 6
 SHOWN_FROM = 0.001
 """Smallest probability of a class that is printed."""
 
@@ -112,9 +113,21 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
 def _describe(tensors: Mapping[str, np.ndarray]) -> list[dict[str, object]]:
     """Name, type, shape and range of each tensor."""
     return [
-        {"name": name, "dtype": str(tensor.dtype), "shape": tensor.shape, "lowest": float(tensor.min()), "highest": float(tensor.max())}
+        {"name": name, "dtype": str(tensor.dtype), "shape": tensor.shape, **dict(zip(("lowest", "highest"), _range(tensor), strict=False))}
         for name, tensor in tensors.items()
     ]
+
+
+def _range(tensor: np.ndarray) -> tuple[float, ...]:
+    """The lowest and the highest value; nothing for texts and empty tensors."""
+    return (float(tensor.min()), float(tensor.max())) if tensor.size and tensor.dtype.kind != "U" else ()
+
+
+def _values(tensor: np.ndarray) -> str:
+    """The values of a small tensor, or the range of a large one."""
+    if tensor.size > SHOWN_VALUES and (limits := _range(tensor)):
+        return "from {:.4g} to {:.4g}".format(*limits)
+    return " ".join(f"{value:.4g}" if isinstance(value, float) else str(value) for value in tensor.flat[:SHOWN_VALUES].tolist())
 
 
 def _show(answer: Answer) -> None:
@@ -129,13 +142,17 @@ def _show(answer: Answer) -> None:
             print_text(f"others      {', '.join(others)}")
     elif outcome.status != "ok":
         print_text(f"no answer   {outcome.status}: {outcome.message}")
+    elif answer.classes:
+        print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in answer.classes)}")
     for one in answer.objects[:SHOWN_OBJECTS]:
-        corners = " ".join(f"{corner:.3g}" for corner in one.corners)
-        print_text(f"object      class {one.number}  (confidence {one.probability:.1%})  at {corners}")
+        corners = " ".join(f"{corner:.0f}" for corner in one.corners)
+        print_text(f"object      {one.name}  (confidence {one.probability:.1%})  at {corners}")
     if len(answer.objects) > SHOWN_OBJECTS:
         print_text(f"others      {len(answer.objects) - SHOWN_OBJECTS} objects; --json has them all")
-    for name, tensor in answer.tensors.items() if answer.answer is None else ():
-        print_text(f"answer      {name}: {tensor.dtype} {'x'.join(map(str, tensor.shape))}, from {tensor.min():.4g} to {tensor.max():.4g}")
+    for name, tensor in answer.tensors.items() if answer.answer is None or len(answer.tensors) > 1 else ():
+        print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_values(tensor)}")
+    for note in answer.notes:
+        print_text(f"note        {note}")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.handed_over:

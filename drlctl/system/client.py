@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,12 +15,16 @@ import numpy as np
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.inference.boxes import find_objects
-from drlctl.runtime.inference.quality import BOXES
+from drlctl.runtime.inference.answers import class_probabilities
+from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
+from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
 from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.inference import parse_decision, served_model
-from drlctl.system.request_inputs import Data, to_tensors
+from drlctl.system.request_inputs import Data, RequestInput, to_input
 from drlctl.system.state import find_running, state_path
 
 NUM_CLASSES = 5
@@ -30,7 +34,7 @@ DEADLINE_S = 2.0
 
 
 class ClassScore(msgspec.Struct, frozen=True):
-    """A class and its softmax probability."""
+    """A class or label, and its probability."""
 
     name: str
     probability: float
@@ -39,11 +43,13 @@ class ClassScore(msgspec.Struct, frozen=True):
 class FoundObject(msgspec.Struct, frozen=True):
     """An object that a detector has found."""
 
+    name: str
+    """Name of its class; its number if the model has no names."""
     number: int
     """Index of its class among the network's outputs."""
     probability: float
     corners: tuple[float, ...]
-    """x1, y1, x2, y2 in the network's unit: pixels of its input, or shares of width and height."""
+    """x1, y1, x2, y2 in pixels of the picture that was sent, from its top left corner when it is upright."""
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,11 +60,13 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     confidence: float | None
     """Its probability."""
     classes: tuple[ClassScore, ...]
-    """The most likely classes, at most 5."""
+    """The most likely classes, at most 5.  For a model with several labels, all that are more likely than not."""
     objects: tuple[FoundObject, ...]
     """The objects that a detector has found, the most likely first."""
     tensors: dict[str, np.ndarray]
     """The model's outputs by name.  Empty if there was no answer."""
+    notes: tuple[str, ...]
+    """The parts of the input that the model did not get, such as the sides of a cropped picture."""
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
@@ -104,18 +112,17 @@ class Client:
         `fresh`: use no cached result.
         Raises InvalidInput for data that do not fit the model, InvalidDecision, and PeerLost if there is no answer.
         """
-        tensors = to_tensors(data, self.manifest, index=index, ink=ink)
+        sent = to_input(data, self.manifest, index=index, ink=ink)
         wanted = parse_decision(decision, self.manifest) if decision else None
         deadline_s = deadline_s or max(DEADLINE_S, self._deadline_s)
-        outcome, outputs = self._session.infer_tensors(self.manifest.model, tensors, deadline_s, wanted, fresh=fresh)
-        scores = _most_likely(outputs[0][0], self.manifest.classes) if outcome.prediction is not None and outputs else ()
-        objects = find_objects(outputs) if self.manifest.answer == BOXES and outputs else ()
+        outcome, outputs = self._session.infer_tensors(self.manifest.model, sent.tensors, deadline_s, wanted, fresh=fresh)
         return Answer(
             answer=self.manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
-            classes=scores,
-            objects=tuple(FoundObject(int(row[4]), float(row[5]), tuple(row[:4].tolist())) for row in objects if row[5]),
-            tensors=dict(zip(self.manifest.output_names, outputs, strict=False)),
+            classes=_most_likely(outputs, self.manifest) if outputs else (),
+            objects=_objects(outputs, self.manifest, sent) if outputs else (),
+            tensors=_by_name(outputs, self.manifest),
+            notes=sent.notes,
             emulated=self._status.emulated,
             outcome=outcome,
         )
@@ -138,7 +145,7 @@ class Client:
         wanted = parse_decision(decision, self.manifest) if decision else None
         submit = Submit(request_id=0, model=self.manifest.model, deadline_s=deadline_s or self._deadline_s, decision=wanted, fresh=True)
         gaps_s = (random.expovariate(rate_per_s) for _ in range(count))
-        return self._session.repeat(submit, to_tensors(data, self.manifest, index=index, ink=ink), gaps_s)
+        return self._session.repeat(submit, to_input(data, self.manifest, index=index, ink=ink).tensors, gaps_s)
 
     def close(self) -> None:
         """Close the connection."""
@@ -151,8 +158,32 @@ class Client:
         self.close()
 
 
-def _most_likely(logits: np.ndarray, names: tuple[str, ...]) -> tuple[ClassScore, ...]:
-    """Classes of logits [C], the most likely first."""
-    shares = np.exp(logits.astype(np.float64) - logits.max())
-    shares /= shares.sum()
-    return tuple(ClassScore(names[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:NUM_CLASSES])
+def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
+    """The classes or labels of an answer, the most likely first."""
+    shares = class_probabilities(manifest, outputs)
+    if shares is None:
+        return ()
+    count = np.count_nonzero(shares >= MIN_LABEL_PROBABILITY) if manifest.answer == LABELS else NUM_CLASSES
+    return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
+
+
+def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput) -> tuple[FoundObject, ...]:
+    """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
+    picture = sent.tensors[0]
+    if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
+        return ()
+    if sent.picture_size is not None:
+        frame = manifest.frame
+        found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
+        found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size)
+    else:
+        is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
+        height, width = picture.shape[1:3] if is_turned else picture.shape[2:]
+        found = find_objects(outputs, manifest.reading, (height, width))
+    names = dict(enumerate(manifest.classes))
+    return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())
+
+
+def _by_name(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
+    texts = {own.name for own in manifest.own_outputs if own.dtype == TEXT}
+    return {name: to_texts(tensor) if name in texts else tensor for name, tensor in zip(manifest.output_names, outputs, strict=False)}

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.tensor_types import TensorType, to_message
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.datasets.arrays import in_order, is_array_file, read_arrays, sendable
-from drlctl.runtime.models.datasets.sounds import SUFFIX, read_sound
-from drlctl.runtime.pictures import read_file
+from drlctl.runtime.models.datasets.arrays import by_example, has_dtype, in_order, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
+from drlctl.runtime.pictures import read_file, read_header
 from drlctl.system.pictures import load_drawing
 
 Data = str | Path | np.ndarray | Mapping[str, np.ndarray]
@@ -22,40 +24,77 @@ DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""
 
 
-def to_tensors(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None) -> list[np.ndarray]:
-    """The tensors of a request to the model.
+class RequestInput(NamedTuple):
+    """The input of a request."""
+
+    tensors: list[np.ndarray]
+    picture_size: tuple[int, int] | None = None
+    """Width and height of a picture file."""
+    notes: tuple[str, ...] = ()
+    """The parts of the data that the model does not get."""
+
+
+def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None) -> RequestInput:
+    """The input of a request to the model.
 
     `index`: the example to take from a file of arrays.  `ink`: prepare a picture as a drawing; None: if the model was trained on `digits`.
     Raises InvalidDataset for a file that cannot be read, InvalidTensor for arrays that do not fit, and InvalidInput for a wrong index.
     """
-    if isinstance(data, str | Path):
-        if Path(data).suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
-            return [read_sound(Path(data), manifest.input.shape, manifest.sampling_rate_hz)]
-        if not is_array_file(data):
-            return [_read_picture(Path(data), manifest, manifest.dataset == DRAWINGS if ink is None else ink)]
-        found = read_arrays(Path(data))
-        if index >= found.num_examples:
-            raise InvalidInput(f"{data} has {found.num_examples} examples, so the index must be below that; got {index}")
-        arrays: Mapping[str, np.ndarray] = {name: array[index : index + 1] for name, array in found.inputs.items()}
-    else:
-        arrays = data if isinstance(data, Mapping) else {"input": data}
-    source = data if isinstance(data, str | Path) else "the request"
-    tensors = in_order(arrays, manifest.input_names, source)
-    return [_fitted(*each) for each in zip(manifest.input_names, tensors, manifest.inputs, strict=True)]
+    if not isinstance(data, str | Path):
+        arrays = in_order(data if isinstance(data, Mapping) else {"input": data}, manifest.input_names, "the request")
+        return RequestInput([_fitted(*each) for each in zip(arrays, _types(manifest, arrays[0]), strict=True)])
+    path = Path(data)
+    if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
+        return _read_sound(path, manifest)
+    if not is_array_file(path):
+        return _read_picture(path, manifest, manifest.dataset == DRAWINGS if ink is None else ink)
+    found = read_arrays(path, manifest.input_names)
+    columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
+    if index >= len(columns[0]):
+        raise InvalidInput(f"{path} has {len(columns[0])} examples, so the index must be below that; got {index}")
+    return RequestInput([np.asarray(column[index]) for column in columns])
 
 
-def _fitted(name: str, tensor: np.ndarray, spec: TensorSpec) -> np.ndarray:
-    """The tensor with a batch of one, which may be missing."""
-    fitted = sendable(tensor[None] if tensor.shape == spec.shape[1:] else tensor)
-    if fitted.shape != spec.shape or fitted.dtype != spec.dtype:
-        raise InvalidTensor(f"input {name!r} of the model must be {spec.dtype}{list(spec.shape)}, got {tensor.dtype}{list(tensor.shape)}")
-    return fitted
+def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
+    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
+    are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
+    if manifest.own_inputs and not are_pixels:
+        return manifest.own_inputs
+    inputs = zip(manifest.input_names, manifest.inputs, strict=True)
+    return [TensorType(name=name, **msgspec.structs.asdict(spec)) for name, spec in inputs]
 
 
-def _read_picture(path: Path, manifest: Manifest, ink: bool) -> np.ndarray:
+def _fitted(tensor: np.ndarray, own: TensorType) -> np.ndarray:
+    """The tensor as a message carries it.  A batch axis of one may be missing."""
+    tensor = np.asarray(tensor)
+    fitted = tensor if own.allows(tensor.shape) else tensor[None]
+    if not own.allows(fitted.shape) or not has_dtype(fitted, own):
+        raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {tensor.dtype}{list(tensor.shape)}")
+    return to_message(fitted)
+
+
+def _read_sound(path: Path, manifest: Manifest) -> RequestInput:
+    """All samples if the model takes any number of them, else as many as it takes."""
+    samples = read_samples(path, manifest.sampling_rate_hz)
+    whole = (*manifest.input.shape[:-1], len(samples))
+    shape = whole if manifest.own_inputs and manifest.own_inputs[0].allows(whole) else manifest.input.shape
+    tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
+    if tensor.size >= len(samples):
+        return RequestInput([tensor])
+    kept_s, length_s = (count / manifest.sampling_rate_hz for count in (tensor.size, len(samples)))
+    return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
+
+
+def _read_picture(path: Path, manifest: Manifest, ink: bool) -> RequestInput:
     """The content of the file, which nodes decode, uint8 [number of bytes]; for a drawing, the model's input."""
     if manifest.pictures is None:
-        inputs = zip(manifest.input_names, manifest.inputs, strict=True)
-        expected = ", ".join(f"{name} {each.dtype}{list(each.shape)}" for name, each in inputs)
+        expected = ", ".join(f"{own.name} {own}" for own in _types(manifest, np.empty(0)))
         raise InvalidTensor(f"{manifest.model!r} takes no {path.suffix} files; give a file of numpy.savez with the arrays {expected}")
-    return load_drawing(path, manifest.input) if ink else read_file(path)
+    if ink:
+        return RequestInput([load_drawing(path, manifest.input)])
+    content = read_file(path)
+    width, height, is_animated = read_header(content.data)
+    share = manifest.frame.seen_share(width, height)
+    notes = [f"the model saw only the centre, {share:.0%} of the picture"] if share < 0.995 else []
+    notes += ["the model saw only the first of the file's frames"] if is_animated else []
+    return RequestInput([content], (width, height), tuple(notes))

@@ -84,7 +84,7 @@ def build_model(target: str, source: str, options: BuildOptions, progress: Progr
 def add_model(target: str, options: AddOptions, progress: Progress) -> Built:
     """Build and register a trained network, without training it.  Raises like `add_spec` and `build_spec`."""
     require("train")
-    from drlctl.runtime.models.custom_spec import add_spec
+    from drlctl.runtime.models.added.spec import add_spec
 
     import_from_here()
     return _build(add_spec(target, options), progress)

@@ -17,6 +17,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidModel, InvalidPredictor, UnknownModel
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.difficulty import DifficultyCard
+from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.build import find_model
 from drlctl.runtime.models.difficulty import read_difficulty
@@ -112,6 +113,8 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
     import_from_here()
     spec = _spec_to_split(target, shape, dtype)
     inputs = draw_examples(spec.input, 1, np.random.default_rng(spec.fit.seed), tuple(spec.further_inputs.values())).inputs(0)
+    if spec.is_untouched:
+        inputs = list(OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert(inputs))
     model, num_parameters = _export(spec, inputs)
     candidates, chosen = find_stages(model, spec.cuts, max_stages or max(spec.max_stages, len(model.graph.output)), inputs)
     ends = stage_at(model, chosen).exit_ends
@@ -131,7 +134,7 @@ def _spec_to_split(target: str, shape: str, dtype: str) -> ModelSpec:
         first, further = parse_inputs(shape, dtype)
         return ModelSpec(name="network", factory=target, input=first, further_inputs=further, variants=("fp32",))
     if Path(target).is_file():
-        from drlctl.runtime.models.custom_spec import add_spec
+        from drlctl.runtime.models.added.spec import add_spec
 
         given, further = parse_inputs(shape, dtype) if shape else (None, {})
         return add_spec(target, AddOptions(name="network", shape=given.shape if given else (), further_inputs=further))
@@ -144,15 +147,17 @@ def _export(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[onnx.ModelPr
     """The graph of an untrained network or of an ONNX file, and its number of parameters."""
     import torch
 
+    from drlctl.runtime.models.added.onnx_file import graph_size, read_graph, without_maps
+    from drlctl.runtime.models.builder import prepared
     from drlctl.runtime.models.export import export_graph
-    from drlctl.runtime.models.imported_graph import graph_size, import_graph
     from drlctl.runtime.models.network_variants import make_untrained
 
     if spec.graph:
-        model = import_graph(spec)
+        model, _ = prepared(spec, without_maps(read_graph(Path(spec.graph))), inputs)
         return model, graph_size(model)[0]
     form = make_untrained(spec, 0, inputs)
-    return export_graph(form.network, [torch.from_numpy(each) for each in inputs], tuple(spec.inputs)), form.num_parameters
+    model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs))
+    return prepared(spec, model, inputs)[0] if spec.is_untouched else model, form.num_parameters
 
 
 def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpec]]:

@@ -26,7 +26,8 @@ from drlctl.envs.workload import BACKGROUND_ID, BackgroundConfig, background_dec
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import DrlctlError, SystemFailure
-from drlctl.runtime.inference.quality import CLASS, KINDS
+from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.messages import (
     TIERS,
     Decided,
@@ -156,7 +157,7 @@ class LiveSystem:
         """The systems of other devices on the same nodes."""
         self.num_requests = scenario.workload.num_requests
         self._examples, self._profile, self._nodes = examples, profile, nodes
-        self._judged = KINDS[manifest.answer] if manifest.answer != CLASS and examples.has_labels else None
+        self._judged = kind_of(manifest) if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answers whose tensors are needed to compute their quality; None for classes."""
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()

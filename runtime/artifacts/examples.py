@@ -12,9 +12,10 @@ import msgspec
 import numpy as np
 from numpy.lib.npyio import NpzFile
 
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import Frame, PictureFiles
+from drlctl.runtime.pictures import PictureFiles
 
 EXAMPLES_NAME = "examples.npz"
 SPLITS = ("validation", "test")
@@ -46,7 +47,7 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
 
     def inputs(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as the network needs them."""
-        return [self.images[index], *(each[index] for each in self.further)]
+        return [np.asarray(each[index]) for each in (self.images, *self.further)]
 
     def sent(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as a client sends them: a picture file is a tensor uint8 [number of bytes]."""
@@ -74,8 +75,8 @@ def load_examples(directory: Path, split: str) -> Examples:
         images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
         if f"{split}_file_ends" in arrays:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
-            channels, *frame = arrays[f"{split}_frame"].tolist()
-            return Examples(images=PictureFiles(files, channels, Frame(*frame)), labels=labels)
+            manifest = load_manifest(directory)
+            return Examples(images=PictureFiles(files, manifest.input.shape[1], manifest.frame), labels=labels)
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)
 
@@ -101,10 +102,9 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
         if isinstance(part.images, PictureFiles):
-            files, frame = part.images.files, part.images.frame
+            files = part.images.files
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
             arrays[f"{split}_file_ends"] = np.cumsum([len(file) for file in files])
-            arrays[f"{split}_frame"] = np.array([part.images.channels, *frame])
         else:
             arrays[f"{split}_images"] = part.images
         arrays[f"{split}_labels"] = part.labels
@@ -127,7 +127,7 @@ def draw_examples(spec: TensorSpec, num: int, rng: np.random.Generator, further:
 
 def _draw(spec: TensorSpec, num: int, rng: np.random.Generator) -> np.ndarray:
     shape, dtype = (num, *spec.shape), np.dtype(spec.dtype)
-    highest = 1 if dtype.itemsize > 1 else np.iinfo(dtype).max
+    highest = 1 if dtype.itemsize > 1 or dtype.kind == "b" else np.iinfo(dtype).max
     drawn = rng.normal(size=shape) if dtype.kind == "f" else rng.integers(0, highest + 1, shape)
     return drawn.astype(dtype)
 

@@ -12,27 +12,26 @@ Cut k is the boundary before stage k. Cut 0 is the raw input. A cut may have sev
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, unknown_name
 from drlctl.runtime.files import below
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
-from drlctl.runtime.pictures import Frame, decode_picture
+from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture
 from drlctl.runtime.transport.codecs import find_codec
+from drlctl.runtime.transport.codecs.raw import raw_bytes
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 LARGE_WEIGHTS_BYTES = 32 << 20
 """From this size on, a variant's sessions have one stage each."""
-
-
-_ITEM_BYTES = {"float32": 4, "float16": 2, "uint8": 1, "int8": 1, "int32": 4, "int64": 8}
 
 
 class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +56,10 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     cuts: tuple[tuple[TensorSpec, ...], ...]
     """Tensors of each cut 0..S with batch size 1. Cut S is before the last exit's head."""
+    varying: bool = False
+    """Whether shapes depend on the input.  Those in `cuts` and `outputs` are then the shapes of a typical request."""
+    parameters: dict[str, tuple[int | float, ...]] = {}
+    """CUT/INDEX -> the values of a tensor that has sizes or settings in place of data.  Measurements cannot use random ones for it."""
     segments: dict[str, SegmentFile]
     weights: StoredFile | None = None
     """safetensors file with the large tensors, each once. None if there are none."""
@@ -70,6 +73,8 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Split ("validation", "test") -> share of right answers of each exit. Empty for models without data."""
     mean_score: dict[str, tuple[float, ...]] = {}
     """Split -> mean score of each exit's answers, 0..1 (runtime/inference/quality.py). For classes it is the accuracy."""
+    largest_difference: float | None = None
+    """Largest absolute difference of an output value to that of the untouched model, at any cut.  None: they could not be compared."""
     exit_thresholds: tuple[float, ...] = ()
     """Threshold of the normalised entropy for an early exit, for all exits but the last. Empty if it was not calibrated."""
     exit_shares: tuple[float, ...] = ()
@@ -88,7 +93,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def stored_bytes(self) -> int:
         """Total size of its segments and weights in the model folder."""
-        return sum(segment.num_bytes for segment in self.segments.values()) + (self.weights.num_bytes if self.weights else 0)
+        return sum(file.num_bytes for file in {*self.segments.values(), self.weights} if file is not None)
 
     def exit_costs_s(self, exit_ends: tuple[int, ...]) -> list[float]:
         """Reference seconds until each exit: its stages, its head, and the heads of earlier exits."""
@@ -108,11 +113,9 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         return payload_bytes(self.cuts[cut])
 
 
-class PictureInput(msgspec.Struct, frozen=True, kw_only=True):
-    """How nodes turn a picture file into the input of a model: decode, resize, crop at the centre."""
+class PictureInput(PictureSpec, frozen=True, kw_only=True):
+    """How nodes turn a picture file into the input of a model, and how long they take to decode it."""
 
-    resize: int = 0
-    """Length of the shorter side before the crop; 0: the least that covers the input."""
     decode_s: float = 0.0
     """Reference seconds for any file on the host that built the model."""
     decode_s_per_byte: float = 0.0
@@ -128,9 +131,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     model: str
     classes: tuple[str, ...]
-    """Names of the classes. Empty for a model that does not classify, or was not trained to."""
+    """Names of the classes of a classifier or detector. Empty for other models, and for those that were not trained."""
     answer: str = "class"
     """Kind of the answer (runtime/inference/quality.py)."""
+    reading: Reading = Reading()
     num_stages: int
     exit_ends: tuple[int, ...]
     """Number of stages before each exit, increasing; the last is num_stages."""
@@ -138,10 +142,24 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Names of the tensors of a request, in their order."""
     sampling_rate_hz: int = 0
     """Of sounds, for a model whose input is their samples. 0: the input is something else."""
+    standardises_sounds: bool = False
+    """Whether the samples of a sound get the mean 0 and the variance 1."""
     pictures: PictureInput | None = None
     """None: requests of this model cannot be picture files."""
     output_names: tuple[str, ...] = ()
     """Names of the tensors of the last exit's answer, such as the keys of a dictionary."""
+    own_inputs: tuple[TensorType, ...] = ()
+    """The inputs of a user's network, which its first stage takes, and which a request may have in place of a picture.
+
+    Empty for a network that drlctl has trained or comes with.  It takes the tensors of cut 0, and normalises pictures itself."""
+    own_outputs: tuple[TensorType, ...] = ()
+    """The outputs of a user's network."""
+    origins: dict[str, str] = {}
+    """Name of a setting -> where its value comes from (runtime/models/added/settings.py)."""
+    notes: tuple[str, ...] = ()
+    """What the model lacks and why, such as cuts or a variant."""
+    warnings: tuple[str, ...] = ()
+    """Signs that its settings are wrong."""
     variants: dict[str, VariantInfo]
     dataset: str
     """Name of the training data; empty for an untrained model."""
@@ -165,11 +183,21 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_tensors(self, variant: str, cut: int, specs: tuple[TensorSpec, ...]) -> None:
         """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and a picture file."""
-        expected = self.variants[variant].cuts[cut]
-        if specs != expected and not (cut == 0 and self.is_file(specs)):
-            got = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs) or "nothing"
-            want = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in expected)
-            raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {got}")
+        info = self.variants[variant]
+        expected = info.cuts[cut]
+        if specs == expected or (cut == 0 and (self.is_file(specs) or self.are_own_inputs(specs))):
+            return
+        if cut > 0 and info.varying and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]:
+            return  # ONNX Runtime checks the shapes
+        got = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs) or "nothing"
+        want = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in expected)
+        if cut == 0 and self.own_inputs:
+            want = ", ".join(map(str, self.own_inputs)) + (f", a picture file, or {want}" if self.pictures else "")
+        raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {got}")
+
+    def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:
+        """Whether the tensors of a request are those that a user's network takes."""
+        return 0 < len(specs) == len(self.own_inputs) and all(map(TensorType.accepts, self.own_inputs, specs))
 
     def is_file(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether the tensors of a request are a picture file, uint8 [number of bytes]."""
@@ -177,9 +205,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     def decode(self, file: np.ndarray) -> np.ndarray:
         """A picture file uint8 [number of bytes] -> the model's input. Raises InvalidPicture."""
-        _, channels, height, width = self.input.shape
-        resize = self.pictures.resize if self.pictures is not None else 0
-        return decode_picture(file.data, channels, Frame(height, width, resize))
+        return decode_picture(file.data, self.input.shape[1], self.frame)
+
+    @property
+    def frame(self) -> Frame:
+        """The size of the input of a model for pictures, and how they get it."""
+        _, _, height, width = self.input.shape
+        return Frame(height, width, self.pictures or PictureSpec())
 
     @property
     def inputs(self) -> tuple[TensorSpec, ...]:
@@ -277,7 +309,7 @@ def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> fl
 
 def payload_bytes(specs: Iterable[TensorSpec]) -> int:
     """Total raw size of tensors."""
-    return sum(math.prod(spec.shape) * _ITEM_BYTES[spec.dtype] for spec in specs)
+    return sum(map(raw_bytes, specs))
 
 
 def segment_key(start: int, stop: int, exit: int | None) -> str:

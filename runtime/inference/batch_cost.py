@@ -7,8 +7,7 @@ import time
 import numpy as np
 
 from drlctl.runtime.inference.batching import BatchingConfig, fixed_fraction
-from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.sessions import sample
+from drlctl.runtime.inference.engine import Engine, random_inputs
 
 ROUNDS = 5
 LONG_S = 2.0
@@ -32,7 +31,7 @@ def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int) -> floa
     """
     sizes = sorted({min(1 << power, max_batch) for power in range(max_batch.bit_length() + 1)})
     rng = np.random.default_rng(0)
-    rows = [[sample(spec, rng) for spec in engine.manifest.variants[variant].cuts[0]] for _ in range(max_batch)]
+    rows = [random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
     rounds, began_s = list[list[float]](), time.perf_counter()
     while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):
         rounds.append([_batch_s(engine, variant, rows[:size]) for size in sizes])

@@ -1,65 +1,61 @@
-"""Objects that a detector has found: reading of the usual layouts of its answer, and their F1 score.
+"""The objects in a detector's outputs, and their F1 score.
 
-An object is a row x1, y1, x2, y2, class, confidence.  Layouts, with N candidates and K classes:
-
-    [1, 4 + K, N]                     centre, size and classes (YOLOv8 and later)
-    [1, N, 5 + K]                     the same with the confidence of any object (YOLOv5, YOLOX)
-    [1, N, 6]                         objects as above, but with the class last (YOLOv10)
-    [1, N, 4] and [1, N, K]           boxes and logits or probabilities (DETR), also with a class for "no object"
-    [1, N, 4], [1, N] and [1, N]      boxes, confidences and classes, in any order
+An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.  Outputs do not show their layout, so
+a model names it.  To add a layout, add an entry to `LAYOUTS`.  N is the number of candidates, and K that of classes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.artifacts.reading import Reading, sigmoid, softmax
+from drlctl.runtime.errors import InvalidTensor, unknown_name
 
-MIN_CONFIDENCE = 0.25
-MAX_OVERLAP = 0.7
-"""Of two objects of a class with a larger IoU, only the more confident one counts.  This and MIN_CONFIDENCE are Ultralytics' defaults."""
 MIN_IOU = 0.5
 """Smallest IoU of a found object with the expected one.
 
 Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.2."""
-MAX_OBJECTS = 100
-MAX_CANDIDATES = 500
-"""Largest number of objects before duplicates are removed."""
 STRIDES = (8, 16, 32)
 """Pixels between YOLO's candidates at its three scales."""
 
-
-def has_boxes(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> bool:
-    """Whether the tensors of an answer have one of the layouts, for a network with this input."""
-    shapes = [spec.shape for spec in answer.values()]
-    if len(shapes) > 1:
-        counts = [shape[1] for shape in shapes if len(shape) == 3 and shape[2] == 4]
-        return bool(counts) and sum(len(shape) > 1 and shape[1] == counts[0] for shape in shapes) > 1
-    (shape,) = shapes
-    if len(shape) != 3 or len(taken.shape) != 4:
-        return False
-    cells = sum((taken.shape[2] // stride) * (taken.shape[3] // stride) for stride in STRIDES)
-    return shape[2] == 6 or any(extent in {cells, 3 * cells} for extent in shape[1:])
+Size = tuple[int, int]
+"""Height and width of the network's input."""
 
 
-def find_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
-    """The confident objects in an answer without duplicates: float32 [MAX_OBJECTS, 6], and zeros after the last one.
+class Layout(NamedTuple):
+    """The outputs of a family of detectors."""
 
-    Raises InvalidInput for an unknown layout.
+    shapes: str
+    """Describes the outputs for users."""
+    outputs: tuple[tuple[str, ...], ...]
+    """For each tensor that `read` takes, the names that it may have.  Empty: it takes the first output, whatever its name is."""
+    read: Callable[..., np.ndarray]
+    """The input's size, and the tensors -> all candidates, [N, 6].  Raises ValueError for other shapes."""
+    has_duplicates: bool
+    """Whether it needs non-maximum suppression."""
+    classes: tuple[int, int] | None = None
+    """The axis of the first tensor that has the classes, and how many other values it has.  None: the detector returns their numbers."""
+
+
+def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) -> np.ndarray:
+    """The confident objects of one picture without duplicates, the most likely first: float32 [number of objects, 6].
+
+    `outputs`: all outputs of the model.  Raises InvalidTensor if they do not have the layout of `reading`.
     """
-    found = _read(answer)
+    if reading.boxes not in LAYOUTS:
+        raise InvalidTensor(unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS)))
+    layout = LAYOUTS[reading.boxes]
+    try:
+        found = layout.read(size, *(outputs[index].astype(np.float64) for index in reading.outputs))
+    except (ValueError, IndexError, TypeError) as exc:
+        shapes = ", ".join(str(list(tensor.shape)) for tensor in outputs)
+        raise InvalidTensor(f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}") from exc
+    found = found[found[:, 5] > reading.min_confidence]
     found = found[np.argsort(-found[:, 5], kind="stable")]
-    found = found[found[:, 5] >= MIN_CONFIDENCE][:MAX_CANDIDATES]
-    overlaps, kept = _overlaps(found, found), list[int]()
-    for index in range(len(found)):
-        if not kept or overlaps[index, kept].max() <= MAX_OVERLAP:
-            kept.append(index)
-    objects = np.zeros((MAX_OBJECTS, 6), dtype=np.float32)
-    objects[: len(kept)] = found[kept[:MAX_OBJECTS]]
-    return objects
+    return (_without_duplicates(found, reading.max_overlap) if reading.max_overlap < 1 else found).astype(np.float32)
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
@@ -75,6 +71,16 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     return 2 * num_matched / (len(found) + len(expected))
 
 
+def _without_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
+    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely first."""
+    kept = [found[:0]]
+    while len(found):
+        best, rest = found[:1], found[1:]
+        kept.append(best.copy())  # a view would keep all remaining rows in memory
+        found = rest[_overlaps(best, rest)[0] <= max_overlap]
+    return np.vstack(kept)
+
+
 def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     """IoU of objects [N, 6] and [M, 6], and 0 for those of different classes: [N, M]."""
     sides = np.minimum(some[:, None, 2:4], others[None, :, 2:4]) - np.maximum(some[:, None, :2], others[None, :, :2])
@@ -85,65 +91,106 @@ def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     return iou
 
 
-def _read(answer: Sequence[np.ndarray]) -> np.ndarray:
-    """All candidates, [N, 6]."""
-    if len(answer) > 1:
-        return _read_several([tensor[0] for tensor in answer if tensor.ndim > 1])
-    rows = answer[0][0]
-    if rows.ndim != 2 or min(rows.shape) < 5:
-        raise InvalidInput(f"a detector's answer must be like [1, 84, 8400], [1, 25200, 85] or [1, 300, 6], got {list(answer[0].shape)}")
-    if len(rows) < rows.shape[1]:
-        return _most_likely(rows[:4].T, rows[4:].T)
-    if rows.shape[1] == 6 and len(rows) <= MAX_CANDIDATES:
-        return np.column_stack([_corners(rows[:, :4]), rows[:, 5], rows[:, 4]])
-    return _most_likely(rows[:, :4], rows[:, 4:5] * rows[:, 5:])
+# ----------------------------------------------------------------
+# Layouts
 
 
-def _read_several(tensors: Sequence[np.ndarray]) -> np.ndarray:
-    """`tensors` have no batch axis."""
-    four = [tensor for tensor in tensors if tensor.ndim == 2 and tensor.shape[1] == 4]
-    if not four:
-        raise InvalidInput(f"a detector's answer must have boxes [1, N, 4], got {[[1, *tensor.shape] for tensor in tensors]}")
-    boxes = max(four, key=lambda tensor: float(tensor.min()))  # logits of four classes are more negative than coordinates
-    others = [tensor for tensor in tensors if tensor is not boxes and len(tensor) == len(boxes)]
-    columns = [tensor for tensor in others if tensor.ndim == 1]
-    if columns:
-        classes = next((column for column in columns if (column == column.round()).all()), np.zeros(len(boxes)))
-        confidences = next((column for column in columns if column is not classes), np.ones(len(boxes)))
-        return np.column_stack([_corners(boxes), classes, confidences])
-    if not others:
-        raise InvalidInput(f"a detector's answer must have classes or confidences of its {len(boxes)} boxes")
-    return _most_likely(boxes, _probabilities(others[0]))
+def _yolov8(size: Size, output: np.ndarray) -> np.ndarray:
+    rows = _table(output).T
+    return _most_likely(_corners(rows[:, :4]), _checked(rows[:, 4:]))
 
 
-def _most_likely(boxes: np.ndarray, probabilities: np.ndarray) -> np.ndarray:
-    return np.column_stack([_corners(boxes), probabilities.argmax(axis=1), probabilities.max(axis=1)])
+def _yolov5(size: Size, output: np.ndarray) -> np.ndarray:
+    rows = _table(output)
+    return _most_likely(_corners(rows[:, :4]), _checked(rows[:, 4:5]) * _checked(rows[:, 5:]))
 
 
-def _probabilities(values: np.ndarray) -> np.ndarray:
-    """Logits or probabilities [N, K] -> probabilities, with 0 for "no object".
-
-    For logits that class is the last one, as in DETR.  If it wins no candidates, or most candidates win nothing, each class has a logit of
-    its own.  For probabilities with the sum 1 it is the first or the last one.
-    """
-    last = values.shape[1] - 1
-    wins = np.bincount(values.argmax(axis=1), minlength=last + 1)
-    if values.min() < 0 or values.max() > 1:
-        if wins.argmax() != last and (not wins[last] or np.median(values.max(axis=1)) < 0):
-            return 1 / (1 + np.exp(-values))
-        shares = np.exp(values - values.max(axis=1, keepdims=True))
-        return _without(last, shares / shares.sum(axis=1, keepdims=True))
-    if not np.allclose(values.sum(axis=1), 1, atol=0.01):
-        return values
-    return _without(last if wins[last] >= wins[0] else 0, values)
+def _yolox(size: Size, output: np.ndarray) -> np.ndarray:
+    """Centres are relative to their cell, and sizes are logarithms.  Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1."""
+    rows, cells = _table(output), yolo_cells(size)
+    strides = cells[:, 2:]
+    return _yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
 
 
-def _without(column: int, probabilities: np.ndarray) -> np.ndarray:
-    return np.where(np.arange(probabilities.shape[1]) == column, 0.0, probabilities)
+def _rows(size: Size, output: np.ndarray) -> np.ndarray:
+    x1, y1, x2, y2, confidences, classes = _table(output).T
+    return np.column_stack([x1, y1, x2, y2, classes, _checked(confidences)])
+
+
+def _detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> np.ndarray:
+    return _most_likely(_in_pixels(_corners(_table(boxes)), size), softmax(_table(logits))[:, :-1])
+
+
+def _rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> np.ndarray:
+    return _most_likely(_in_pixels(_corners(_table(boxes)), size), sigmoid(_table(logits)))
+
+
+def _ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> np.ndarray:
+    probabilities = _checked(_table(scores)).copy()
+    probabilities[:, 0] = 0
+    return _most_likely(_in_pixels(_table(boxes), size), probabilities)
+
+
+def _tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+    return _torchvision(size, _in_pixels(_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores)
+
+
+def _torchvision(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+    x1, y1, x2, y2 = _table(boxes).T
+    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _checked(scores.reshape(-1))])
+
+
+def yolo_cells(size: Size) -> np.ndarray:
+    """Column, row and stride of each cell of YOLO's three grids: [N, 3]."""
+    grids = [np.mgrid[: size[0] // stride, : size[1] // stride].reshape(2, -1) for stride in STRIDES]
+    return np.vstack([np.column_stack([x, y, np.full(len(x), stride)]) for (y, x), stride in zip(grids, STRIDES, strict=True)])
+
+
+def _table(tensor: np.ndarray) -> np.ndarray:
+    """[1, A, B] or [A, B] -> [A, B]"""
+    if tensor.ndim < 2:
+        raise ValueError("expected a table")
+    return tensor.reshape(tensor.shape[-2:])
+
+
+def _checked(probabilities: np.ndarray) -> np.ndarray:
+    """Raises ValueError for values that are clearly no probabilities, such as coordinates.  Quantised ones can be a little off."""
+    if probabilities.max(initial=0) > 1.1:
+        raise ValueError("expected probabilities")
+    return probabilities
 
 
 def _corners(boxes: np.ndarray) -> np.ndarray:
-    """Boxes [N, 4] as x1, y1, x2, y2.  They have centre and size if the corners of some would be in the wrong order."""
-    if (boxes[:, 2:] >= boxes[:, :2]).all():
-        return boxes
-    return np.hstack([boxes[:, :2] - boxes[:, 2:] / 2, boxes[:, :2] + boxes[:, 2:] / 2])
+    """Centre and size [N, 4] -> x1, y1, x2, y2."""
+    x, y, width, height = boxes.T
+    return np.column_stack([x - width / 2, y - height / 2, x + width / 2, y + height / 2])
+
+
+def _in_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
+    height, width = size
+    return corners * [width, height, width, height]
+
+
+def _most_likely(corners: np.ndarray, probabilities: np.ndarray) -> np.ndarray:
+    return np.column_stack([corners, probabilities.argmax(axis=1), probabilities.max(axis=1)])
+
+
+_DETR_OUTPUTS = (("logits", "pred_logits"), ("pred_boxes", "boxes"))
+
+LAYOUTS = {
+    "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _yolov8, True, (-2, 4)),
+    "yolov5": Layout("[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _yolov5, True, (-1, 5)),
+    "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _yolox, True, (-1, 5)),
+    "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _rows, False),
+    "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _detr, False, (-1, 1)),
+    "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _rt_detr, False, (-1, 0)),
+    "ssd": Layout("scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _ssd, True, (-1, 0)),
+    "tensorflow": Layout(
+        "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
+        (("detection_boxes",), ("detection_classes",), ("detection_scores",)),
+        _tensorflow,
+        False,
+    ),
+    "torchvision": Layout("boxes [N, 4] in pixels, labels [N] and scores [N]", (("boxes",), ("labels",), ("scores",)), _torchvision, False),
+}
+"""Layouts by name.  Those of detr and rt-detr have centre and size, and ssd and tensorflow corners, as shares of the input's size."""

@@ -159,7 +159,7 @@ def run_segment(
         (logits,) = engine.run(variant, end, end, candidate, current)
         spent_s += manifest.reference_s(variant, end, end, candidate)
         position = end
-        if normalised_entropy(logits[0]) < manifest.variants[variant].exit_thresholds[candidate]:
+        if normalised_entropy(manifest.reading.logits(logits.reshape(-1))) < manifest.variants[variant].exit_thresholds[candidate]:
             return Answer(tensors=[logits], exit=candidate, reference_s=spent_s)
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)

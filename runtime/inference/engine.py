@@ -10,21 +10,26 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 from weakref import WeakValueDictionary
 
 import numpy as np
 import onnxruntime as ort
+from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, VariantInfo, load_manifest, read_stored, segment_key
+from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
 from drlctl.runtime.inference.batching import stack, unstack
+from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import CPU, with_cpu
-from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
-from drlctl.runtime.messages import TensorSpec, Tier
+from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers, sample
+from drlctl.runtime.messages import Tier
+from drlctl.runtime.transport.codecs.raw import spec_of
 
 
 class ModelFiles(Protocol):
@@ -98,8 +103,9 @@ class Engine:
     def run(self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Compute stages [start, stop) and the head of `exit`, if any: tensors of cut `start` -> tensors of cut `stop`, or [logits].
 
-        Raises InvalidTensor unless the inputs have the cut's shapes and dtypes and are finite; UnknownModel if the segment does not
-        exist or its file does not match the manifest.
+        At cut 0, a user's network also takes its own inputs.  Texts are bytes, as in messages (runtime/artifacts/tensor_types.py).
+        Raises InvalidTensor for tensors that the segment does not take; UnknownModel if the segment does not exist or its file does
+        not match the manifest.  Only a user's network takes NaN and infinity, which can stand for missing values.
         """
         return self._runner(variant, start, stop, exit).run(tensors)
 
@@ -144,7 +150,7 @@ class Engine:
         if session.missing:
             orders = self._providers.items()
             self._providers = {name: tuple(one for one in order if one not in session.missing) for name, order in orders}
-        return _Runner(session, info.cuts[start], f"{self.manifest.model}/{variant} cut {start}")
+        return _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
 
     def _rank_providers(self, variant: str, graph: Graph) -> tuple[str, ...]:
         """Measure providers on the whole network, or on `graph` if the file of the whole network is not here."""
@@ -162,7 +168,8 @@ class Engine:
             if not values.keys() >= set(segment.weights):
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
-        return Graph(f"{name}/{Path(segment.path).stem}", self._files.read(segment), weights, info.cuts[start], self._num_threads)
+        example = partial(_trial_inputs, self.manifest, variant, start)
+        return Graph(f"{name}/{Path(segment.path).stem}", self._files.read(segment), weights, example, self._num_threads)
 
     def _shared_weights(self, variant: str, info: VariantInfo) -> dict[str, ort.OrtValue]:
         """The weights of a variant, read and verified once. They are kept because sessions refer to their memory."""
@@ -182,50 +189,59 @@ class Engine:
 
 
 class _Runner:
-    """A session and the specifications of its inputs."""
+    """A session, and the checks and conversions of its tensors."""
 
-    __slots__ = ("__weakref__", "_any_batch", "_cut", "_dtypes", "_floats", "_inputs", "_session", "_shapes", "_specs")
+    __slots__ = (
+        *("__weakref__", "_any_batch", "_dtypes", "_floats", "_has_texts", "_inputs"),
+        *("_manifest", "_own", "_session", "_shapes", "_specs", "_start", "_variant"),
+    )
 
-    def __init__(self, session: ProviderSession, specs: tuple[TensorSpec, ...], cut: str) -> None:
+    def __init__(self, session: ProviderSession, manifest: Manifest, variant: str, start: int, *, any_batch: bool) -> None:
         self._session = session
-        self._specs = specs
-        self._cut = cut
-        inputs = session.session.get_inputs()
-        self._inputs = [value.name for value in inputs]
-        self._any_batch = all(value.shape and not isinstance(value.shape[0], int) for value in inputs)
-        self._shapes = [spec.shape for spec in specs]
-        self._dtypes = [np.dtype(spec.dtype) for spec in specs]
-        self._floats = [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
+        self._manifest = manifest
+        self._variant = variant
+        self._start = start
+        self._any_batch = any_batch
+        self._specs = manifest.variants[variant].cuts[start]
+        self._inputs = [value.name for value in session.session.get_inputs()]
+        self._shapes = [spec.shape for spec in self._specs]
+        self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
+        self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
+        self._own = OwnInputs(manifest.own_inputs, manifest.pictures, self._specs) if start == 0 and manifest.own_inputs else None
+        self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
 
     @property
     def provider(self) -> str:
         return self._session.provider
 
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
-        self._check(tensors)
+        if not self._are_typical(tensors):
+            self._manifest.check_tensors(self._variant, self._start, tuple(map(spec_of, tensors)))
         return self._compute(tensors)
 
     def run_batch(self, rows: Sequence[Sequence[np.ndarray]]) -> list[list[np.ndarray]]:
-        if not self._any_batch:
+        if not self._any_batch or not all(map(self._are_typical, rows)):
             return [self.run(row) for row in rows]
-        stacked = stack(rows, self._specs)
-        self._check_finite(stacked)
-        return unstack(self._compute(stacked), len(rows))
+        return unstack(self._compute(stack(rows, self._specs)), len(rows))
 
-    def _check(self, tensors: Sequence[np.ndarray]) -> None:
-        if [tensor.shape for tensor in tensors] != self._shapes or [tensor.dtype for tensor in tensors] != self._dtypes:
-            want = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in self._specs)
-            got = ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors) or "nothing"
-            raise InvalidTensor(f"{self._cut} carries {want}; got {got}")
-        self._check_finite(tensors)
-
-    def _check_finite(self, tensors: Sequence[np.ndarray]) -> None:
-        for index in self._floats:
-            if not np.isfinite(tensors[index]).all():
-                raise InvalidTensor(f"{self._cut}: tensor {index} contains NaN or infinity")
+    def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
+        return [tensor.shape for tensor in tensors] == self._shapes and [tensor.dtype for tensor in tensors] == self._dtypes
 
     def _compute(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
-        return self._session.run(dict(zip(self._inputs, tensors, strict=True)))
+        for index in self._floats:
+            if not np.isfinite(tensors[index]).all():
+                raise InvalidTensor(f"{self._name()}: tensor {index} contains NaN or infinity")
+        given = tensors if self._own is None else self._own.convert(tensors)
+        try:
+            outputs = self._session.run(dict(zip(self._inputs, given, strict=True)))
+        except Exception as exc:  # the errors of ONNX Runtime have no common base
+            if isinstance(exc, InvalidArgument) or not self._are_typical(tensors):
+                raise InvalidTensor(f"{self._name()}: the model does not take these tensors: {exc}") from exc
+            raise
+        return [to_message(tensor) for tensor in outputs] if self._has_texts else outputs
+
+    def _name(self) -> str:
+        return f"{self._manifest.model}/{self._variant} cut {self._start}"
 
 
 class _Chain:
@@ -247,8 +263,18 @@ class _Chain:
         return [list(row) for row in rows]
 
 
-def softmax(logits: np.ndarray) -> np.ndarray:
-    """Logits [..., C] -> probabilities of the same shape, float32, without overflow."""
-    exponentials = np.exp(logits - logits.max(axis=-1, keepdims=True))
-    probabilities: np.ndarray = (exponentials / exponentials.sum(axis=-1, keepdims=True)).astype(np.float32)
-    return probabilities
+def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list[np.ndarray]:
+    """Tensors of a cut for a measurement: random ones, except those that have sizes or settings."""
+    tensors = [sample(spec, rng) for spec in info.cuts[cut]]
+    for index, tensor in enumerate(tensors):
+        if (values := info.parameters.get(f"{cut}/{index}")) is not None:
+            tensor.flat = values
+    return tensors
+
+
+def _trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
+    """Random inputs for the session of a segment."""
+    tensors = random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
+    if cut > 0 or not manifest.own_inputs:
+        return tensors
+    return OwnInputs(manifest.own_inputs, manifest.pictures, manifest.inputs).convert(tensors)

@@ -2,43 +2,40 @@
 
     kind        score                                           right from
     class       1 if the most likely class is the same          1
+    labels      share of the labels of either that both have    0.75
     map         mean IoU of the classes in a segmentation map   0.75
     sequence    share of positions with the same class          0.9
     embedding   cosine similarity                               0.95
     boxes       F1 score of the detected objects                0.75
     tensors     1 - relative error                              0.9
 
-The reference is the label, or the answer of the whole fp32 network.  `Kind.summarise` reduces answers to what is compared, so that
+The reference is the label, or the answer of the untouched model.  `Kind.summarise` reduces answers to what is compared, so that
 references are small.  To add another kind, add an entry to `KINDS`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, MIN_LABEL_PROBABILITY, TENSORS
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.boxes import find_objects, has_boxes, match_objects
-from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.inference.boxes import find_objects, match_objects
 
-CLASS = "class"
-BOXES = "boxes"
 MAX_VALUES = 16_384
 """Largest number of positions or values that are compared.  Larger tensors are sampled evenly."""
-PICTURE_CHANNELS = (1, 3)
-_EMBEDDINGS = ("embed", "feature", "hidden", "pool")
-"""Parts of the names that networks give to embeddings.  Their shapes are those of logits."""
+MAX_OBJECTS = 100
+"""Largest number of objects that are compared, as in the COCO challenge."""
 
 
 class Kind(NamedTuple):
     """A kind of answer."""
 
-    fits: Callable[[Mapping[str, TensorSpec], TensorSpec], bool]
-    """Whether the answer with these tensors, of a network with this input, is probably of the kind."""
     summarise: Callable[[Sequence[np.ndarray]], np.ndarray]
-    """The compact form of an answer's tensors, which have a batch of one.  Its shape is the same for all answers of a network."""
+    """The compact form of an answer's tensors, which have a batch of one.  In `KINDS` it takes the tensors that `kind_of` has read."""
     score: Callable[[np.ndarray, np.ndarray], float]
     """Score of a summary, compared with that of the reference."""
     measure: str
@@ -48,12 +45,38 @@ class Kind(NamedTuple):
 
     def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
-        return self.score(self.summarise(answer), reference) >= self.right_from
+        return self.grade(answer, reference) >= self.right_from
+
+    def grade(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
+        """The score of an answer's tensors.  `reference`: the summary of the expected answer."""
+        found = self.summarise(answer)
+        if found.shape != np.shape(reference):
+            found, reference = stack_summaries([found, reference])
+        return self.score(found, reference)
 
 
-def find_kind(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> str:
-    """The kind of an answer, from names and shapes of its tensors, and from the network's input."""
-    return next(name for name, kind in KINDS.items() if kind.fits(answer, taken))
+def kind_of(manifest: Manifest) -> Kind:
+    """The kind of a model's answers.  It summarises all outputs of an exit, and raises InvalidInput if they are of another kind."""
+    kind, reading = KINDS[manifest.answer], manifest.reading
+
+    def summarise(outputs: Sequence[np.ndarray]) -> np.ndarray:
+        if manifest.answer == BOXES:
+            return kind.summarise([find_objects(outputs, reading, manifest.frame[:2])])
+        if manifest.answer == LABELS:
+            return kind.summarise([reading.probabilities(outputs[reading.outputs[0]], LABELS)])
+        return kind.summarise([outputs[index] for index in reading.outputs])
+
+    return kind._replace(summarise=summarise)
+
+
+def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
+    """The summaries of N answers as one array [N, ...].  Those of answers with fewer values are followed by zeros."""
+    shape = np.max([summary.shape for summary in summaries], axis=0)
+    return np.stack([_padded(summary, shape) for summary in summaries])
+
+
+def _padded(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
+    return np.pad(values, [(0, extent - present) for extent, present in zip(shape, values.shape, strict=True)]) if values.ndim else values
 
 
 def mean_iou(found: np.ndarray, expected: np.ndarray) -> float:
@@ -115,15 +138,30 @@ def _class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def _values(answer: Sequence[np.ndarray]) -> np.ndarray:
-    """float32 [T, N], N values of each tensor."""
-    count = min(MAX_VALUES, max(tensor.size for tensor in answer))
-    return np.stack([_sampled(tensor.reshape(1, -1), count)[0].astype(np.float32) for tensor in answer])
+    """float32 [T, N], at most MAX_VALUES values of each tensor, followed by zeros.  NaN and infinity count as 0."""
+    rows = [_sampled(tensor.reshape(1, tensor.size))[0].astype(np.float32) for tensor in answer]
+    return np.nan_to_num(stack_summaries(rows), posinf=0.0, neginf=0.0)
 
 
-def _sampled(values: np.ndarray, count: int = 0) -> np.ndarray:
-    """[C, N] -> `count` evenly spaced columns; by default all, but at most MAX_VALUES."""
+def _likely_labels(answer: Sequence[np.ndarray]) -> np.ndarray:
+    """Probabilities [1, C] -> uint8 [C], 1 for each label that counts."""
+    return (answer[0].reshape(-1) >= MIN_LABEL_PROBABILITY).astype(np.uint8)
+
+
+def _shared_labels(found: np.ndarray, expected: np.ndarray) -> float:
+    """The Jaccard index."""
+    either = np.count_nonzero(found | expected)
+    return np.count_nonzero(found & expected) / either if either else 1.0
+
+
+def _first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
+    return answer[0][:MAX_OBJECTS]
+
+
+def _sampled(values: np.ndarray) -> np.ndarray:
+    """[C, N] -> at most MAX_VALUES evenly spaced columns."""
     size = values.shape[1]
-    return values[:, np.linspace(0, size - 1, count or min(size, MAX_VALUES)).round().astype(np.int64)]
+    return values[:, np.linspace(0, size - 1, min(size, MAX_VALUES)).round().astype(np.int64)]
 
 
 def _small(classes: np.ndarray, count: int) -> np.ndarray:
@@ -134,39 +172,13 @@ def _is_equal(found: np.ndarray, expected: np.ndarray) -> float:
     return float(np.mean(found == expected))
 
 
-def _is_embedding(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> bool:
-    return any(part in next(iter(answer)).lower() for part in _EMBEDDINGS)
-
-
-def _is_class(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> bool:
-    (spec, *others) = answer.values()
-    return not others and len(spec.shape) == 2 and spec.shape[1] > 1 and _is_float(spec)
-
-
-def _is_map(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> bool:
-    """Several tensors are a map if they have one shape, because some networks also return maps of auxiliary heads."""
-    (spec, *others) = answer.values()
-    if any(other.shape != spec.shape for other in others):
-        return False
-    return len(spec.shape) > 3 and spec.shape[1] not in PICTURE_CHANNELS if _is_float(spec) else len(spec.shape) > 2
-
-
-def _is_sequence(answer: Mapping[str, TensorSpec], taken: TensorSpec) -> bool:
-    """An answer as wide as the input, such as a depth map, has values and no classes."""
-    (spec, *others) = answer.values()
-    return not others and (len(spec.shape) == 3 and spec.shape[2] not in {1, taken.shape[-1]} if _is_float(spec) else True)
-
-
-def _is_float(spec: TensorSpec) -> bool:
-    return spec.dtype.startswith("float")
-
-
 KINDS = {
-    BOXES: Kind(has_boxes, find_objects, match_objects, "F1", 0.75),
-    "embedding": Kind(_is_embedding, _values, cosine_similarity, "cosine", 0.95),
-    CLASS: Kind(_is_class, _best_class, _is_equal, "accuracy", 1.0),
-    "map": Kind(_is_map, _class_map, mean_iou, "mean IoU", 0.75),
-    "sequence": Kind(_is_sequence, _class_sequence, _is_equal, "equal positions", 0.9),
-    "tensors": Kind(lambda answer, taken: True, _values, relative_accuracy, "1 - relative error", 0.9),
+    CLASS: Kind(_best_class, _is_equal, "accuracy", 1.0),
+    LABELS: Kind(_likely_labels, _shared_labels, "shared labels", 0.75),
+    BOXES: Kind(_first_objects, match_objects, "F1", 0.75),
+    "map": Kind(_class_map, mean_iou, "mean IoU", 0.75),
+    "sequence": Kind(_class_sequence, _is_equal, "equal positions", 0.9),
+    "embedding": Kind(_values, cosine_similarity, "cosine", 0.95),
+    TENSORS: Kind(_values, relative_accuracy, "1 - relative error", 0.9),
 }
-"""Kinds of answers by name.  The first one that fits is chosen."""
+"""Kinds of answers by name."""

@@ -10,7 +10,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from functools import cache
 from typing import NamedTuple
@@ -42,7 +42,8 @@ class Graph(NamedTuple):
     data: bytes
     weights: Mapping[str, ort.OrtValue]
     """Sessions refer to their memory."""
-    inputs: tuple[TensorSpec, ...]
+    example: Callable[[], Sequence[np.ndarray]]
+    """Makes inputs for a trial run."""
     num_threads: int = 1
 
 
@@ -141,7 +142,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         raise MissingProvider("its device, driver or a library is missing")
     if not _computes(session, kind.full_name):
         raise SystemFailure("it supports no operator of this graph")
-    session.run(None, _random_feed(session, graph))
+    session.run(None, _trial_feed(session, graph))
     return session
 
 
@@ -155,7 +156,7 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
     if not found:
         return (CPU,)
     reference = open_session(graph, CPU)
-    feed = _random_feed(reference, graph)
+    feed = _trial_feed(reference, graph)
     expected, times_s = reference.run(None, feed), {CPU: _fastest_run_s(reference, feed)}
     for name, device in found:
         provider = f"{name}:{device}" if device else name
@@ -182,15 +183,13 @@ def sample(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
     """
     dtype = np.dtype(spec.dtype)
     if dtype.kind == "f":
-        return rng.standard_normal(spec.shape).astype(dtype)
-    info = np.iinfo(dtype)
-    lowest, highest = (0, 1) if dtype.itemsize > 1 else (info.min, info.max)
-    return rng.integers(lowest, highest, size=spec.shape, endpoint=True).astype(dtype)
+        return np.asarray(rng.standard_normal(spec.shape), dtype)
+    lowest, highest = (0, 1) if dtype.itemsize > 1 or dtype.kind == "b" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+    return np.asarray(rng.integers(lowest, highest, size=spec.shape, endpoint=True), dtype)
 
 
-def _random_feed(session: ort.InferenceSession, graph: Graph) -> dict[str, np.ndarray]:
-    rng = np.random.default_rng(0)
-    return {value.name: sample(spec, rng) for value, spec in zip(session.get_inputs(), graph.inputs, strict=True)}
+def _trial_feed(session: ort.InferenceSession, graph: Graph) -> dict[str, np.ndarray]:
+    return {value.name: tensor for value, tensor in zip(session.get_inputs(), graph.example(), strict=True)}
 
 
 def _computes(session: ort.InferenceSession, full_name: str) -> bool:

@@ -90,7 +90,7 @@ def check_tenant(tenant: str) -> None:
 # ----------------------------------------------------------------
 # Tensors on the wire
 
-DType = Literal["float32", "float16", "uint8", "int8", "int32", "int64"]
+DType = Literal["float32", "float16", "uint8", "int8", "int32", "int64", "float64", "bool", "int16", "uint16", "uint32", "uint64"]
 
 
 class TensorSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ import onnx
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.masks import RANDOM, recomputed_masks
+from drlctl.runtime.models.staged_graph import read_by
 
 ANSWER_KEY = "drlctl.answer"
 """Key of a graph's metadata that marks its outputs as one answer, such as the entries of a dictionary."""
@@ -58,7 +59,7 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
     masks = recomputed_masks(graph, nodes, {name for outputs in exits for name in outputs})
     for at, node in reversed(list(enumerate(nodes, start=1))):
         used = max([at, *(gone.get(name, 0) for name in node.output if name in masks)])
-        gone |= {name: max(gone.get(name, 0), used) for name in node.input if name in born}
+        gone |= {name: max(gone.get(name, 0), used) for name in read_by(node) if name in born}
     return Backbone(
         nodes=tuple(nodes),
         born={name: at for name, at in born.items() if name not in masks},
@@ -66,6 +67,11 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
         branches=tuple(position for position, _ in branches),
         end=end,
     )
+
+
+def mark_as_one_answer(graph: onnx.GraphProto) -> None:
+    """Note in a graph that its outputs are no exits."""
+    graph.metadata_props.add(key=ANSWER_KEY, value="tensors")
 
 
 def exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
@@ -104,7 +110,7 @@ def _layout(
 def _branch(nodes: Sequence[onnx.NodeProto], deepest: set[int], born: dict[str, int], outputs: Sequence[str]) -> Branch:
     """Where an early exit leaves the backbone, whose nodes are `deepest`."""
     head = [nodes[index] for index in _needed_by(nodes, outputs) - deepest]
-    taken = {name for node in head for name in node.input if name in born} or set(outputs)
+    taken = {name for node in head for name in read_by(node) if name in born} or set(outputs)
     return max(born[name] for name in taken), taken
 
 
@@ -113,7 +119,7 @@ def dependent_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
     reached = {value.name for value in graph.input}
     found = []
     for node in graph.node:
-        if not reached.isdisjoint(node.input):
+        if not reached.isdisjoint(read_by(node)):
             reached.update(name for name in node.output if name)
             found.append(node)
     return found
@@ -135,22 +141,27 @@ def _needed_by(nodes: Sequence[onnx.NodeProto], outputs: Sequence[str]) -> set[i
     for index in reversed(range(len(nodes))):
         if not wanted.isdisjoint(nodes[index].output):
             needed.add(index)
-            wanted.update(nodes[index].input)
+            wanted.update(read_by(nodes[index]))
     if not needed:
         raise InvalidModel(f"output {', '.join(outputs)} depends on no operation on the input, so the model cannot be split")
     return needed
 
 
 def _last_weighted(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> int:
-    """Index of the last node with a weight matrix, or of the last node if there is none."""
+    """Index of the last node with a weight matrix, or of the last node if there is none.  Weights may be converted first."""
     matrices = {weight.name for weight in graph.initializer if len(weight.dims) > 1}
+    computed = {name for node in dependent_nodes(graph) for name in node.output}
+    for node in graph.node:
+        is_matrix = not matrices.isdisjoint(node.input) or any(len(attribute.t.dims) > 1 for attribute in node.attribute)
+        if is_matrix and computed.isdisjoint(node.output):
+            matrices.update(node.output)
     weighted = [index for index, node in enumerate(nodes) if not matrices.isdisjoint(node.input)]
     return weighted[-1] if weighted else len(nodes) - 1
 
 
 def _check_depths(depths: Sequence[int], num_nodes: int) -> None:
     if depths[-1] < 1:
-        raise InvalidModel(f"the first of {num_nodes} operations is the last one with weights, so there is nothing to cut")
+        raise InvalidModel(f"it has no layer with weights after the first of its {num_nodes} operations, so there is nothing to cut")
     if depths[0] < 1 or list(depths) != sorted(set(depths)):
         raise InvalidModel(
             f"exits branch off after {list(depths)} of {num_nodes} operations, but these numbers must rise from at least 1;"

@@ -4,18 +4,22 @@ The first dimension of each input becomes a symbol, and shape inference finds th
 constants that contain the batch size.  There 1 is replaced by 0, which copies the dimension from the input.
 
 Two checks show that the segment still computes each row separately: the symbol must reach every output, and random rows must have the same
-results alone and in a batch.
+results alone and in a batch.  A segment whose shapes are variable already needs only the second check.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 import numpy as np
 import onnx
 import onnxruntime as ort
-from onnx import helper, numpy_helper
+from onnx import numpy_helper
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.staged_graph import check_well_formed
+from drlctl.runtime.inference.sessions import sample
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.staged_graph import check_well_formed, has_fixed_shape
 from drlctl.runtime.models.trial import NO_WEIGHTS, Weights, trial_session
 
 BATCH = "batch"
@@ -23,21 +27,43 @@ BATCH = "batch"
 
 ANY_INTEGER, ANY_INDEX = (-128, 255), (0, 1)
 """Ranges of random integers: for quantised values and pictures, and for indices into tables of unknown size."""
+_ACROSS_ROWS = frozenset({
+    "Compress", "DynamicQuantizeLinear", "DynamicQuantizeLSTM", "DynamicQuantizeMatMul",
+    "If", "Loop", "NonMaxSuppression", "NonZero", "Scan", "Unique",
+})  # fmt: skip
+"""Operators whose branch, scale or number of results depends on all rows."""
 
 
-def with_batch_axis(segment: onnx.ModelProto, rng: np.random.Generator, weights: Weights = NO_WEIGHTS) -> onnx.ModelProto:
-    """The segment for batches of any size, or the segment as it is if the checks fail."""
+def for_batches(segment: onnx.ModelProto, typical: Sequence[TensorSpec], weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
+    """The segment for batches of any size and "", or the segment as it is and the reason why nodes must run its rows one at a time.
+
+    `typical`: the inputs of one request.
+    """
     try:
-        opened = open_batch_axis(segment)
-        check_batch_axis(segment, opened, rng, weights=weights)
-    except InvalidConfig:
-        return segment  # nodes then run its rows one at a time
-    return opened
+        _check_operators(segment.graph)
+        if any(spec.shape[:1] != (1,) for spec in typical):
+            raise InvalidConfig("an input has no batch axis")
+        opened = open_batch_axis(segment) if all(map(has_fixed_shape, segment.graph.input)) else segment
+        check_batch_axis(segment, opened, typical, weights=weights)
+    except InvalidConfig as exc:
+        return segment, str(exc)
+    return opened, ""
 
 
-def has_batch_axis(segment: onnx.ModelProto) -> bool:
-    """Whether a segment accepts batches of any size."""
-    return all(value.type.tensor_type.shape.dim[0].dim_param == BATCH for value in segment.graph.input)
+def _check_operators(graph: onnx.GraphProto) -> None:
+    """Raise InvalidConfig for operators through which one row can change the answer of another, even if random rows do not show it."""
+    constants = {tensor.name: tensor for tensor in graph.initializer}
+    for node in graph.node:
+        if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants)):
+            raise InvalidConfig(f"its operator {node.op_type} looks at all rows of a batch at once")
+
+
+def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto]) -> bool:
+    """Also True without axes, which means all, and for axes that are not known."""
+    axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
+    if len(node.input) > 1 and node.input[1] in constants:
+        axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()
+    return not axes or 0 in axes
 
 
 def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
@@ -65,41 +91,44 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def check_batch_axis(
-    single: onnx.ModelProto, batched: onnx.ModelProto, rng: np.random.Generator, num_rows: int = 3, weights: Weights = NO_WEIGHTS
+    single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], num_rows: int = 3, weights: Weights = NO_WEIGHTS
 ) -> None:
     """Compare the results of random rows alone and in a batch.  Raises InvalidConfig if they differ, or if the segment does not run.
 
     Floats may differ by 1e-4 of the largest value, and quantised values by one step, because kernels for batches add in another order.
     """
     session = trial_session(single, weights)
-    rows, alone = _runnable(single, session, rng, num_rows)
+    rows, alone = _runnable(typical, session, num_rows)
     try:
-        together = _run(trial_session(batched, weights), [np.concatenate(column) for column in zip(*rows, strict=True)])
+        together = _run(session if batched is single else trial_session(batched, weights), [np.concatenate(column) for column in zip(*rows, strict=True)])
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidConfig(f"a batch of {num_rows} does not run: {exc}") from exc
     for value, found, *expected in zip(batched.graph.output, together, *alone, strict=True):
+        if any(row.shape != (1, *found.shape[1:]) for row in expected):
+            raise InvalidConfig(f"output {value.name!r} has no batch axis")
         wanted = np.concatenate(expected).astype(np.float64)
-        tolerance = 1.0 if found.dtype.kind in "iu" else 1e-4 * max(1.0, float(np.abs(wanted).max(initial=0.0)))
+        step = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
+        tolerance = 1e-4 * max(1.0, float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0))) if found.dtype.kind == "f" else step
         if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
             raise InvalidConfig(
                 f"output {value.name!r} differs between single rows and a batch of {num_rows}, so the model mixes its batch"
             )
 
 
-def _runnable(
-    model: onnx.ModelProto, session: ort.InferenceSession, rng: np.random.Generator, num_rows: int
-) -> tuple[list[list[np.ndarray]], list[list[np.ndarray]]]:
+Rows = list[list[np.ndarray]]
+
+
+def _runnable(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int) -> tuple[Rows, Rows]:
     """Random rows that the model accepts, and its results.  Integers may be indices of a small table, so 0 and 1 are tried too."""
     try:
-        return _run_rows(model, session, rng, num_rows, ANY_INTEGER)
+        return _run_rows(specs, session, num_rows, ANY_INTEGER)
     except InvalidConfig:
-        return _run_rows(model, session, rng, num_rows, ANY_INDEX)
+        return _run_rows(specs, session, num_rows, ANY_INDEX)
 
 
-def _run_rows(
-    model: onnx.ModelProto, session: ort.InferenceSession, rng: np.random.Generator, num_rows: int, limits: tuple[int, int]
-) -> tuple[list[list[np.ndarray]], list[list[np.ndarray]]]:
-    rows = [[_sample(value, rng, *limits) for value in model.graph.input] for _ in range(num_rows)]
+def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int, limits: tuple[int, int]) -> tuple[Rows, Rows]:
+    rng = np.random.default_rng(0)
+    rows = [[_sample(spec, rng, *limits) for spec in specs] for _ in range(num_rows)]
     try:
         return rows, [_run(session, row) for row in rows]
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
@@ -151,14 +180,12 @@ def _names_read(graph: onnx.GraphProto) -> set[str]:
     return own.union(*map(_names_read, inner))
 
 
-def _sample(value: onnx.ValueInfoProto, rng: np.random.Generator, lowest: int, highest: int) -> np.ndarray:
-    kind = value.type.tensor_type
-    shape = [extent.dim_value for extent in kind.shape.dim]
-    dtype = np.dtype(helper.tensor_dtype_to_np_dtype(kind.elem_type))
-    if dtype.kind == "f":
-        return rng.standard_normal(shape).astype(dtype)
+def _sample(spec: TensorSpec, rng: np.random.Generator, lowest: int, highest: int) -> np.ndarray:
+    dtype = np.dtype(spec.dtype)
+    if dtype.kind not in "iu":
+        return sample(spec, rng)
     info = np.iinfo(dtype)
-    return rng.integers(max(info.min, lowest), min(info.max, highest), size=shape, endpoint=True).astype(dtype)
+    return rng.integers(max(info.min, lowest), min(info.max, highest), size=spec.shape, endpoint=True).astype(dtype)
 
 
 def _run(session: ort.InferenceSession, tensors: list[np.ndarray]) -> list[np.ndarray]:

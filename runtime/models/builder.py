@@ -1,48 +1,45 @@
-"""Build a model directory: train, export, quantise, split and measure.  Needs the `train` extra."""
+"""Build a model directory: train, export, split, quantise, compare with the untouched model, and measure.  Needs the `train` extra."""
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
 import numpy as np
 import onnx
 import torch
-from safetensors.numpy import save as save_tensors
+from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
-from drlctl.runtime.artifacts.manifest import (
-    WEIGHTS_NAME,
-    Manifest,
-    PictureInput,
-    SegmentFile,
-    VariantInfo,
-    segment_key,
-    store,
-)
-from drlctl.runtime.errors import InvalidDataset, InvalidModel
-from drlctl.runtime.inference.quality import CLASS, KINDS, find_kind
-from drlctl.runtime.models.batch_axis import has_batch_axis, with_batch_axis
+from drlctl.runtime.artifacts.manifest import Manifest, PictureInput
+from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
+from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
+from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.inference.quality import kind_of, stack_summaries
+from drlctl.runtime.models.added import onnx_file
+from drlctl.runtime.models.added.doubts import doubts
+from drlctl.runtime.models.backbone import mark_as_one_answer
+from drlctl.runtime.models.checked_variants import EXACT, CheckedVariants, with_variants
+from drlctl.runtime.models.comparison import HALF_TOLERANCE, TOLERANCE, Case, Tensors, difference_of
 from drlctl.runtime.models.export import export_graph
 from drlctl.runtime.models.factories import find_factory
 from drlctl.runtime.models.fingerprints import hash_factory
 from drlctl.runtime.models.graph_exits import add_graph_exits, choose_features
 from drlctl.runtime.models.graph_variants import VARIANTS, calibration_inputs
-from drlctl.runtime.models.imported_graph import class_names, graph_size, import_graph, label_by_network
 from drlctl.runtime.models.match_stages import stage_like
 from drlctl.runtime.models.measure import measure, write_manifest
-from drlctl.runtime.models.network_variants import DENSE, check_forms, make_forms, make_untrained
+from drlctl.runtime.models.network_variants import DENSE, Form, check_forms, make_forms, make_untrained
 from drlctl.runtime.models.partition import stage
 from drlctl.runtime.models.staged_graph import StagedGraph
 from drlctl.runtime.models.train import one_thread
-from drlctl.runtime.models.trained_network import examples_of, wrong_outputs
-from drlctl.runtime.models.trial import Weights
+from drlctl.runtime.models.trained_network import examples_of
+from drlctl.runtime.models.untouched import Untouched, in_onnx_runtime, in_pytorch
 from drlctl.runtime.models.variant_names import parse_variant
-from drlctl.runtime.models.weights import detach_weights, detached_names
-from drlctl.runtime.pictures import is_picture
+from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
@@ -51,68 +48,13 @@ if TYPE_CHECKING:
 
 NUM_TRIAL_IMAGES = 4
 """Number of pictures for the trial quantisation before the training."""
+NUM_COMPARED = 4
+"""Number of examples that are compared with the untouched model at every cut."""
+MAX_DOUBLED_BYTES = 8 << 20
+"""Limit for a further example, whose variable axes have twice the length."""
 
 _FIT_SHARE = 0.8
 """Training's share of the whole build, for the progress report."""
-
-
-def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -> None:
-    """Write the model into an empty directory.  It is incomplete until this function returns.
-
-    `trained`: file of the trained weights; see `trained_network`.
-    Raises InvalidModel for a network that cannot be cut or exported, before all photographs are read and the training begins.
-    """
-    _check_code(spec)
-    if spec.is_trained_here:
-        _try_export(spec)
-    progress("reading the data", 0.0)
-    classes, splits = examples_of(spec)
-    inputs = splits["train"].inputs(0)
-    share = _FIT_SHARE if spec.is_trained_here else 0.0
-    with one_thread():
-        exported = _graphs(spec, len(classes), splits["train"], trained, lambda phase, done: progress(phase, done * share))
-    if spec.has_labels and not spec.is_trained_here:
-        classes = classes or _number_classes(exported[DENSE].model)
-        _check_outputs(spec, exported[DENSE].model, classes, splits)
-    if spec.num_exits and len(exported[DENSE].model.graph.output) == 1:  # torch.fx could not trace the network
-        exported = {
-            name: each._replace(model=add_graph_exits(each.model, splits["train"], spec.num_exits, len(classes)))
-            for name, each in exported.items()
-        }
-    graph = stage_as_specified(spec, exported[DENSE].model, inputs)
-    answer = _answer_kind(spec, graph)
-    if spec.labels == "network":
-        progress("answering", share)
-        classes = class_names(classes, graph.output_specs()[-1][0].shape[1]) if answer == CLASS else ()
-        splits = label_by_network(exported[DENSE].model, graph.exit_outputs[-1], answer, splits)
-    staged = {name: graph if name == DENSE else stage_like(each.model, graph) for name, each in exported.items()}
-    infos, calibration = {}, calibration_inputs(splits["train"])
-    for number, name in enumerate(spec.variants):
-        progress(f"splitting {name}", share + (1 - share) * 0.6 * number / len(spec.variants))
-        parts = parse_variant(name)
-        info = _write_variant(VARIANTS[parts.graph](staged[parts.form], calibration), directory, name)
-        form = exported[parts.form]
-        infos[name] = msgspec.structs.replace(info, num_parameters=form.num_parameters, flops=form.flops)
-    manifest = Manifest(
-        model=spec.name,
-        classes=classes,
-        answer=answer,
-        num_stages=graph.num_stages,
-        exit_ends=graph.exit_ends,
-        input_names=tuple(value.name for value in exported[DENSE].model.graph.input),
-        sampling_rate_hz=spec.sampling_rate_hz,
-        pictures=PictureInput(resize=spec.pictures.resize if spec.pictures is not None else 0)
-        if is_picture(spec.input.shape, spec.input.dtype)
-        else None,
-        output_names=graph.exit_outputs[-1],
-        variants=infos,
-        dataset=spec.dataset,
-        built_on=f"{platform.node()} ({platform.machine()})",
-    )
-    write_manifest(manifest, directory)
-    progress("measuring", share + (1 - share) * 0.6)
-    measure(directory, {name: splits[name] for name in SPLITS})
-    progress("done", 1.0)
 
 
 class Exported(NamedTuple):
@@ -123,54 +65,243 @@ class Exported(NamedTuple):
     flops: int
 
 
-def _graphs(spec: ModelSpec, num_classes: int, train: Examples, trained: Path, progress: Progress) -> dict[str, Exported]:
-    """The graph of every form, from the specification's ONNX file or from its networks."""
+class _Original(NamedTuple):
+    """A model before it is cut."""
+
+    forms: dict[str, Exported]
+    untouched: Untouched
+    convert: Callable[[Tensors], Tensors]
+    """The tensors of a request -> the inputs of its graphs, and of the untouched model."""
+
+    def answer(self, inputs: Tensors) -> list[np.ndarray]:
+        """The untouched model's outputs for the tensors of a request."""
+        return list(self.untouched(self.convert(inputs)).values())
+
+
+def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -> None:
+    """Write the model into an empty directory.  It is incomplete until this function returns.
+
+    `trained`: file of the trained weights; see `trained_network`.
+    A user's network is offloaded as a whole if it cannot be cut, and lacks the variants that fail.  The manifest's notes say why.
+    Raises InvalidModel for a network that cannot be exported, or whose export answers differently.  For one that is trained here, it
+    is also raised if cuts or variants are impossible, before all photographs are read and the training begins.
+    """
+    _check_code(spec)
+    if spec.is_trained_here:
+        _try_export(spec)
+    progress("reading the data", 0.0)
+    classes, splits = examples_of(spec)
+    share = _FIT_SHARE if spec.is_trained_here else 0.0
+
+    def report(phase: str, done: float) -> None:
+        progress(phase, share + (1 - share) * done)
+
+    with one_thread():
+        original = _original(spec, len(classes), splits["train"], trained, lambda phase, done: progress(phase, done * share))
+        manifest = _describe(spec, original, classes, splits)
+        manifest = _write_variants(spec, original, manifest, splits, directory, report)
+        if spec.labels == "network" or (spec.has_labels and spec.is_untouched):
+            report("answering with the untouched model", 0.5)
+            manifest, splits = _with_answers(spec, original, manifest, splits)
+    write_manifest(manifest, directory)
+    report("measuring", 0.6)
+    measure(directory, {name: splits[name] for name in SPLITS})
+    progress("done", 1.0)
+
+
+def _original(spec: ModelSpec, num_classes: int, train: Examples, trained: Path, progress: Progress) -> _Original:
+    """The graph of every form, from the specification's ONNX file or from its networks, and the untouched model."""
+    convert = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert if spec.is_untouched else list
     if spec.graph:
-        model = import_graph(spec)
-        return {DENSE: Exported(model, *graph_size(model))}
-    forms = make_forms(spec, num_classes, train, trained, progress)
+        model = onnx_file.read_graph(Path(spec.graph))
+        return _Original({DENSE: Exported(onnx_file.without_maps(model), *onnx_file.graph_size(model))}, in_onnx_runtime(model), convert)
+    inputs = convert(train.inputs(0))
+    if spec.is_trained_here:
+        forms = make_forms(spec, num_classes, train, trained, progress)
+    else:
+        forms = {DENSE: make_untrained(spec, num_classes, inputs)}
     progress("exporting", 1.0)
-    tensors = [torch.from_numpy(each) for each in train.inputs(0)]
-    example, names = tensors if len(tensors) > 1 else tensors[0], tuple(spec.inputs)
-    return {name: Exported(export_graph(form.network, example, names), form.num_parameters, form.flops) for name, form in forms.items()}
+
+    def export(form: Form) -> Exported:
+        model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs))
+        if spec.num_exits and len(model.graph.output) == 1:  # torch.fx could not trace the network
+            model = add_graph_exits(model, train, spec.num_exits, num_classes)
+        return Exported(model, form.num_parameters, form.flops)
+
+    return _Original({name: export(form) for name, form in forms.items()}, in_pytorch(forms[DENSE].network), convert)
 
 
-def _output_shapes(model: onnx.ModelProto) -> list[list[int]]:
-    return [[extent.dim_value for extent in value.type.tensor_type.shape.dim] for value in model.graph.output]
+def _describe(spec: ModelSpec, original: _Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
+    """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
+    outputs = original.answer(splits["train"].inputs(0))
+    scores = outputs[spec.reading.outputs[0]]
+    answer = spec.answer or (CLASS if all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
+    if spec.own_inputs and answer in (CLASS, LABELS):
+        classes = classes or spec.classes or tuple(map(str, range(scores.size)))
+        _check_classes(spec, classes, scores.size, splits)
+    takes_pictures = spec.pictures is not None or (not spec.own_inputs and is_picture(spec.input.shape, spec.input.dtype))
+    return Manifest(
+        model=spec.name,
+        classes=classes or spec.classes,
+        answer=answer,
+        reading=spec.reading,
+        num_stages=0,
+        exit_ends=(),
+        input_names=tuple(spec.inputs),
+        sampling_rate_hz=spec.sampling_rate_hz,
+        standardises_sounds=spec.standardises_sounds,
+        pictures=PictureInput(**asdict(spec.pictures or PictureSpec())) if takes_pictures else None,
+        own_inputs=spec.own_inputs if spec.is_untouched else (),
+        own_outputs=spec.own_outputs if spec.is_untouched else (),
+        origins=spec.origins,
+        warnings=spec.warnings,
+        variants={},
+        dataset=spec.dataset,
+        built_on=f"{platform.node()} ({platform.machine()})",
+    )
 
 
-def _number_classes(model: onnx.ModelProto) -> tuple[str, ...]:
-    """Numbers as names for the classes of a network that returns logits [1, C].  There are none for another network."""
-    shape = _output_shapes(model)[-1]
-    return tuple(map(str, range(shape[1]))) if len(shape) == 2 else ()
-
-
-def _check_outputs(spec: ModelSpec, model: onnx.ModelProto, classes: Sequence[str], splits: Mapping[str, Examples]) -> None:
-    """Raise InvalidModel unless every output of a graph has one logit for each class, and InvalidDataset for labels without a class."""
-    shapes = _output_shapes(model)
-    if any(shape != [1, len(classes)] for shape in shapes):
-        raise InvalidModel(wrong_outputs(spec, len(classes), shapes))
+def _check_classes(spec: ModelSpec, classes: Sequence[str], num_outputs: int, splits: Mapping[str, Examples]) -> None:
+    if len(classes) != num_outputs:
+        raise InvalidModel(
+            f"the network has {num_outputs} outputs, but {spec.dataset} has {len(classes)} classes; use the data without labels"
+            " (--unlabelled), or train a new last layer with `drlctl models build`"
+        )
     highest = max(int(part.labels.max()) for part in splits.values())
-    if highest >= len(classes):
-        raise InvalidDataset(f"{spec.dataset} has the label {highest}, but the network has {len(classes)} outputs, 0 to {len(classes) - 1}")
+    if highest >= num_outputs:
+        raise InvalidDataset(f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0 to {num_outputs - 1}")
 
 
-def _answer_kind(spec: ModelSpec, graph: StagedGraph) -> str:
-    """The specification's kind of answer, or the one that fits the graph's last exit.  Raises InvalidModel for `class` without logits."""
-    tensors = dict(zip(graph.exit_outputs[-1], graph.output_specs()[-1], strict=True))
-    if spec.has_labels:
-        return CLASS
-    if spec.answer == CLASS and not KINDS[CLASS].fits(tensors, graph.specs(0)[0]):
-        raise InvalidModel(f"a classifier must return one tensor of logits [1, C], got {[list(spec.shape) for spec in tensors.values()]}")
-    return spec.answer or find_kind(tensors, graph.specs(0)[0])
+def _write_variants(
+    spec: ModelSpec, original: _Original, manifest: Manifest, splits: Mapping[str, Examples], directory: Path, progress: Progress
+) -> Manifest:
+    """Write and check the variants, and return the manifest with them."""
+    dense = original.forms[DENSE]
+    example = splits["train"].inputs(0)
+    cases = _cases(spec, original, splits[SPLITS[0]])
+    tolerance = HALF_TOLERANCE if onnx_file.precision(dense.model) == "float16" else TOLERANCE
+    variants = CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
+    names = tuple(own.name for own in manifest.own_outputs)
+    progress("cutting, and comparing with the untouched model", 0.0)
+    try:
+        if not cases:
+            raise InvalidModel("it draws random numbers, so its answers cannot be compared")
+        graph = variants.add_exact(stage_as_specified(spec, dense.model, original.convert(example)))
+    except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
+        if not spec.is_untouched or spec.has_exits:
+            raise
+        variants.add_whole(dense.model, original.answer(example), _reason(exc))
+        kept = [EXACT]
+    else:
+        names = names or graph.exit_outputs[-1]
+        dense = Exported(graph.model, *onnx_file.graph_size(graph.model)) if spec.graph else dense
+        for number, name in enumerate(name for name in spec.variants if name != EXACT):
+            progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
+            _add_variant(spec, variants, name, partial(_convert, original, graph, name, splits["train"]))
+        kept = [name for name in spec.variants if name in variants.written] or [EXACT]
+    if EXACT not in kept:
+        variants.remove(EXACT)
+    sizes = original.forms | {DENSE: dense}
+    written = {}
+    for name in kept:
+        form = sizes[parse_variant(name).form]
+        written[name] = variants.written[name]._replace(
+            info=replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
+        )
+    notes = (*variants.notes, *(spec.notes if variants.is_cut else ()))
+    return replace(with_variants(manifest, written), output_names=names, notes=notes)
+
+
+def _add_variant(spec: ModelSpec, variants: CheckedVariants, name: str, make: Callable[[], StagedGraph]) -> None:
+    try:
+        variants.add_lossy(name, make)
+    except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
+        if not spec.is_untouched:
+            raise
+        variants.remove(name)
+        variants.notes.append(f"no {name} variant, because {_reason(exc)}")
+
+
+def _convert(original: _Original, graph: StagedGraph, name: str, train: Examples) -> StagedGraph:
+    """The graph of a variant, with the cuts of `graph`."""
+    parts = parse_variant(name)
+    staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
+    return VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)])
+
+
+def _reason(exc: Exception) -> str:
+    """What went wrong, without the advice after it."""
+    return str(exc).partition("; ")[0] if isinstance(exc, DrlctlError) else f"its graph cannot be rewritten ({str(exc).strip()[:200]})"
+
+
+def _cases(spec: ModelSpec, original: _Original, examples: Examples) -> list[Case]:
+    """Requests with the untouched model's answers; none if it answers the same request differently."""
+    requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
+    answers = [original.answer(inputs) for inputs in requests]
+    if difference_of(original.answer(requests[0]), answers[0]).relative > TOLERANCE:
+        return []
+    cases = [Case(inputs, outputs) for inputs, outputs in zip(requests, answers, strict=True)]
+    return [*cases, *_with_other_shapes(spec, original, requests[0])] if spec.is_untouched else cases
+
+
+def _with_other_shapes(spec: ModelSpec, original: _Original, request: Tensors) -> list[Case]:
+    """A case whose variable axes have twice the length, if there are some and the untouched model takes it."""
+    inputs = request if spec.pictures is None else original.convert(request)
+    doubled = []
+    for own, tensor in zip(spec.own_inputs, inputs, strict=True):
+        repeats = [1 if extent is not None else 2 for extent in own.shape or ()]
+        doubled.append(np.tile(tensor, repeats + [1] * (tensor.ndim - len(repeats))))
+    if not sum(tensor.nbytes for tensor in inputs) < sum(tensor.nbytes for tensor in doubled) <= MAX_DOUBLED_BYTES:
+        return []
+    try:
+        return [Case(doubled, original.answer(doubled))]
+    except InvalidModel:
+        return []  # many files declare lengths as variable that are not
+
+
+def _with_answers(
+    spec: ModelSpec, original: _Original, manifest: Manifest, splits: dict[str, Examples]
+) -> tuple[Manifest, dict[str, Examples]]:
+    """The manifest with warnings about the untouched model's answers, and the examples, which get these as labels if they have none."""
+    kind, splits = kind_of(manifest), dict(splits)
+
+    def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
+        outputs = original.answer(examples.inputs(index))[-1 if spec.has_exits else 0 :]
+        return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
+
+    scores = []
+    for part in SPLITS if spec.labels == "network" else SPLITS[-1:]:
+        summaries, scores = zip(*map_in_threads(partial(answer, splits[part]), range(len(splits[part].labels))), strict=True)
+        if spec.labels == "network":
+            splits[part] = replace(splits[part], labels=stack_summaries(summaries))
+    if manifest.answer != CLASS:
+        return manifest, splits
+    found = doubts(manifest, np.stack(scores), splits[SPLITS[-1]].labels if spec.has_labels else None)
+    return replace(manifest, warnings=(*manifest.warnings, *found)), splits
 
 
 def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> StagedGraph:
-    """The network's graph with the specification's cuts.  Raises InvalidModel like `stage`."""
-    graph = stage(model, after=spec.cuts, max_stages=max(spec.max_stages, len(model.graph.output)), examples=inputs)
-    if spec.has_labels and any(len(outputs) > 1 for outputs in graph.exit_outputs):
+    """The network's graph with the specification's cuts.  Raises InvalidModel like `stage`, and the errors of ONNX Runtime."""
+    declared = []
+    if spec.is_untouched:
+        model, declared = prepared(spec, model, inputs)
+    num_exits = len(model.graph.output) if spec.has_exits or not spec.is_untouched else 1
+    graph = stage(model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs, declared=declared)
+    if (spec.has_exits or spec.is_trained_here) and any(len(outputs) > 1 for outputs in graph.exit_outputs):
         raise InvalidModel(f"{spec.factory or 'the graph'} must return the logits of its exits shallowest first, from different depths")
     return graph
+
+
+def prepared(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> tuple[onnx.ModelProto, list[onnx.ValueInfoProto]]:
+    """A user's graph with the shapes of these inputs, and its inputs as it declares them.  Errors as for `stage_as_specified`."""
+    if any(own.dtype == "text" for own in (*spec.own_inputs, *spec.own_outputs)):
+        raise InvalidModel("it takes or returns texts")
+    simple = onnx_file.simplified(model) if spec.graph else model
+    shaped = onnx_file.with_shapes(simple, inputs)
+    del shaped.graph.metadata_props[:]
+    if not spec.has_exits:
+        mark_as_one_answer(shaped.graph)
+    return shaped, list(simple.graph.input)
 
 
 def _try_export(spec: ModelSpec) -> None:
@@ -201,28 +332,3 @@ def _check_code(spec: ModelSpec) -> None:
         raise InvalidModel(
             f"the code of {spec.factory} has changed since {spec.name!r} was built; build or add it again with `drlctl models`"
         )
-
-
-def _write_variant(graph: StagedGraph, directory: Path, name: str) -> VariantInfo:
-    """Write all segments of a variant.  Times and accuracies in the result are not yet measured."""
-    thin, arrays = detach_weights(graph)
-    segments = {segment_key(*segment): _write_segment(thin, arrays, directory, name, *segment) for segment in thin.segments()}
-    return VariantInfo(
-        cuts=tuple(graph.specs(cut) for cut in range(graph.num_stages + 1)),
-        segments=segments,
-        weights=store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays)) if arrays else None,
-        outputs=graph.output_specs(),
-        stage_reference_s=(0.0,) * graph.num_stages,
-        head_reference_s=(0.0,) * len(graph.exit_ends),
-        accuracy={},
-        size_bytes=graph.size_bytes,
-    )
-
-
-def _write_segment(
-    graph: StagedGraph, weights: Weights, directory: Path, variant: str, start: int, stop: int, exit: int | None
-) -> SegmentFile:
-    segment = with_batch_axis(graph.extract(start, stop, exit), np.random.default_rng(0), weights)
-    path = f"{variant}/{segment_key(start, stop, exit)}.onnx"
-    stored = store(directory, path, segment.SerializeToString(deterministic=True))
-    return SegmentFile(**msgspec.structs.asdict(stored), weights=detached_names(segment), any_batch=has_batch_axis(segment))

@@ -9,6 +9,7 @@ Every position of the backbone is a possible cut.  Its tensors are those compute
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 
@@ -48,11 +49,13 @@ def node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
     ins = [shapes.get(name, ()) for name in node.input]
     outs = [shapes.get(name, ()) for name in node.output]
     match node.op_type:
-        case "Conv" | "ConvInteger":
+        case "Conv" | "ConvInteger" | "FusedConv":
             return 2 * math.prod(outs[0]) * math.prod(ins[1][1:])
+        case "QLinearConv":
+            return 2 * math.prod(outs[0]) * math.prod(ins[3][1:])
         case "ConvTranspose":
             return 2 * math.prod(ins[0]) * math.prod(ins[1][1:])
-        case "Gemm" | "MatMul" | "MatMulInteger" | "QLinearMatMul":
+        case "Gemm" | "MatMul" | "MatMulInteger" | "QLinearMatMul" | "FusedGemm" | "FusedMatMul" | "QGemm" | "MatMulNBits":
             return 2 * math.prod(outs[0]) * _inner_extent(node, ins)
         case "LSTM" | "GRU" | "RNN":
             return 2 * math.prod(ins[0][:2]) * (math.prod(ins[1]) + math.prod(ins[2]))
@@ -67,6 +70,8 @@ def _inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
 
 
 MAX_STAGES = 8
+MAX_CUT_TENSORS = 16
+"""Places with more tensors, such as those inside dense blocks, are not cut."""
 SAME_WORK_FRACTION = 0.02
 """Cuts are alternatives if the FLOPs before them differ by at most this share of the backbone's."""
 MIDDLE_FRACTION = 0.25
@@ -98,17 +103,29 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[Candidate, ...]:
     backbone = find_backbone(graph)
     values = {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
     shapes = {name: _shape(value) for name, value in values.items()} | {weight.name: tuple(weight.dims) for weight in graph.initializer}
-    exits = {at: exit for exit, at in enumerate((*backbone.branches, backbone.end))}
+    exits = {at: exit for exit, at in enumerate(backbone.branches)}
+    fused = _inside_quantised_layers(graph, backbone.nodes)
     found, flops = [], 0
     for position in range(backbone.end + 1):
-        tensors = backbone.alive(position)
-        specs = _specs(tensors, values, required=position == 0 or position in exits)
-        if specs is not None:
+        tensors = backbone.alive(position) if position else tuple(value.name for value in graph.input)
+        required = position == 0 or position in exits
+        specs = _specs(tensors, values, required=required)
+        if specs is not None and (required or (len(specs) <= MAX_CUT_TENSORS and fused.isdisjoint(tensors))):
             leaving = (exits[position],) if position in exits else ()
             size = payload_bytes(specs)
             found.append(Candidate(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
         flops += node_flops(backbone.nodes[position], shapes)
-    return tuple(found)
+    if found[-1].exits or not found[-1].position:
+        raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
+    return (*found[:-1], msgspec.structs.replace(found[-1], exits=(len(exits),)))
+
+
+def _inside_quantised_layers(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
+    """Floats that exist only on paper, because ONNX Runtime joins dequantisation, layer and quantisation to an operator on integers."""
+    readers = Counter(name for node in graph.node for name in node.input)
+    computed = {name for node in nodes for name in node.output}
+    results = {node.input[0] for node in nodes if node.op_type == "QuantizeLinear" and readers[node.input[0]] == 1}
+    return (results & computed) | {node.output[0] for node in nodes if node.op_type == "DequantizeLinear"}
 
 
 def choose_cuts(candidates: Sequence[Candidate], max_stages: int = MAX_STAGES, required: Collection[int] = ()) -> tuple[Candidate, ...]:
@@ -165,7 +182,7 @@ def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, r
         specs = tuple(tensor_spec(values.get(name), name) for name in names)
         if len(specs) > MAX_TENSORS:
             raise InvalidModel(
-                f"{len(specs)} tensors must be sent where an exit branches off or the last layer begins, but a message can have at most"
+                f"{len(specs)} tensors must be sent at the input or where an exit branches off, but a message can have at most"
                 f" {MAX_TENSORS}; concatenate them, or let the exit branch off elsewhere"
             )
         if payload_bytes(specs) > MAX_TENSOR_BYTES:

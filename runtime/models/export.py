@@ -15,7 +15,7 @@ from torch import fx, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.models.backbone import ANSWER_KEY
+from drlctl.runtime.models.backbone import mark_as_one_answer
 
 OPSET = 18
 """ONNX operator set that torch's exporter writes without a conversion."""
@@ -26,20 +26,17 @@ Example = torch.Tensor | Sequence[torch.Tensor]
 
 
 class KeywordInputs(nn.Module):
-    """A network that gets all its inputs by position, and whose last ones are the keyword arguments `names`.
+    """A network that gets all its inputs by position, and whose last ones are the keyword arguments `names`."""
 
-    Those in `boolean` are converted from numbers.
-    """
-
-    def __init__(self, network: nn.Module, names: Sequence[str], boolean: Sequence[str] = ()) -> None:
+    def __init__(self, network: nn.Module, names: Sequence[str]) -> None:
         super().__init__()
-        self.network, self.names, self.boolean = network, tuple(names), tuple(boolean)
+        self.network = network
+        self.names = tuple(names)
 
     def forward(self, *inputs: torch.Tensor) -> Any:
         """Call the network."""
         first = len(inputs) - len(self.names)
-        named = dict(zip(self.names, inputs[first:], strict=True))
-        return self.network(*inputs[:first], **{name: each.bool() if name in self.boolean else each for name, each in named.items()})
+        return self.network(*inputs[:first], **dict(zip(self.names, inputs[first:], strict=True)))
 
 
 class _ListedAnswer(nn.Module):
@@ -102,7 +99,7 @@ def export_graph(network: nn.Module, example: Example, input_names: Sequence[str
             "torch.export must be able to trace its forward method, which must have no branches or loops that depend on values"
         ) from exc
     if names is not None and len(names) > 1:
-        model.graph.metadata_props.add(key=ANSWER_KEY, value="tensors")
+        mark_as_one_answer(model.graph)
     return model
 
 

@@ -36,7 +36,7 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
         OnnxModel(converted).topological_sort(is_deterministic=True)  # the converter appends its casts at the end
         renamed = _renamed(converted.graph)
         cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-        staged = StagedGraph(_typed(converted), cuts, graph.exit_outputs, graph.exit_ends)
+        staged = graph.with_model(_typed(converted), cuts)
         trial_session(staged.model)
     except InvalidModel:
         raise
@@ -101,7 +101,7 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     left = {name for cut in graph.cuts[1:] for name in cut} - set(renamed)
     renamed |= quantise_cut_tensors(quantised.graph, graph.model, sorted(left), calibration)
     cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-    return StagedGraph(quantised, cuts, graph.exit_outputs, graph.exit_ends)
+    return graph.with_model(quantised, cuts)
 
 
 def _stored_as_integers(graph: onnx.GraphProto) -> dict[str, str]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import pickle
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
+import onnx
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load as load_state
@@ -15,7 +16,6 @@ from safetensors.torch import save as save_state
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.models.datasets.arrays import read_arrays
-from drlctl.runtime.models.imported_graph import read_graph
 
 _NESTED = ("state_dict", "model_state_dict", "model", "ema")
 """Keys under which checkpoints of common training programs have the state dict."""
@@ -39,14 +39,14 @@ def import_weights(path: Path, cache: Path | None = None) -> Path:
     return _keep(save_state(_tensors(state, path)), ".safetensors", cache)
 
 
-def import_graph_file(path: Path, cache: Path | None = None) -> Path:
-    """Copy an ONNX file, with external data inside.  Raises InvalidModel like `read_graph`."""
-    return _keep(read_graph(path).SerializeToString(deterministic=True), ".onnx", cache)
+def import_graph(model: onnx.ModelProto, cache: Path | None = None) -> Path:
+    """Copy an ONNX model, which has its weights inside."""
+    return _keep(model.SerializeToString(deterministic=True), ".onnx", cache)
 
 
-def import_example(path: Path, cache: Path | None = None) -> Path:
-    """Copy a file of arrays.  Raises InvalidDataset like `read_arrays`."""
-    read_arrays(path)
+def import_example(path: Path, names: Collection[str] = (), cache: Path | None = None) -> Path:
+    """Copy a file of arrays for the inputs `names`.  Raises InvalidDataset like `read_arrays`."""
+    read_arrays(path, names)
     return _keep(path.read_bytes(), path.suffix, cache)
 
 

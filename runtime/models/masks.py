@@ -1,4 +1,4 @@
-"""Masks in an ONNX graph: tensors with booleans, or with values like minus infinity, which no message between nodes can carry."""
+"""Masks in an ONNX graph: tensors with booleans, or with values like minus infinity, which nodes compute again and do not send."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 import onnx
 from onnx import numpy_helper
+
+from drlctl.runtime.models.staged_graph import read_by
 
 RANDOM = frozenset({"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"})
 """Operators with random results.  Source: ONNX operators, opset 18."""
@@ -38,7 +40,7 @@ def recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], ou
     for node in nodes:
         if node.op_type in _WEIGHTED | RANDOM:
             continue
-        sources = computed.intersection(node.input)
+        sources = computed.intersection(read_by(node))
         results = {name for name in node.output if name}
         if sources <= near_input:
             near_input |= results

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,11 +12,13 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import CLASS, KINDS
+from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.models.reference import measure_references
 from drlctl.runtime.pictures import PictureFiles
 from drlctl.runtime.transport.codecs.payload import pack
@@ -36,16 +39,17 @@ def evaluate(engine: Engine, examples: Examples) -> dict[str, Evaluation]:
 
 def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Evaluation:
     """Only logits of classes have an entropy; for other answers it is 0."""
-    ends, kind = engine.manifest.exit_ends, KINDS[engine.manifest.answer]
+    ends, kind = engine.manifest.exit_ends, kind_of(engine.manifest)
+    reading = engine.manifest.reading
     scores, entropies = np.zeros((2, len(ends), len(examples.labels)))
 
     def answer_example(index: int) -> None:
         inputs = examples.inputs(index)
         for exit, end in enumerate(ends):
             answer = engine.run(variant, 0, end, exit, inputs)
-            scores[exit, index] = kind.score(kind.summarise(answer), examples.labels[index])
+            scores[exit, index] = kind.grade(answer, examples.labels[index])
             if engine.manifest.answer == CLASS:
-                entropies[exit, index] = normalised_entropy(answer[0][0])
+                entropies[exit, index] = normalised_entropy(reading.logits(answer[reading.outputs[0]].reshape(-1)))
 
     map_in_threads(answer_example, range(len(examples.labels)))
     right = (scores >= kind.right_from).astype(np.uint8)
@@ -54,6 +58,8 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Evalu
 
 NUM_DECODED, DECODE_REPEATS = 40, 5
 """Number of pictures whose decoding is timed, and of measurements of each."""
+MAX_PARAMETERS = 16
+"""Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
 MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
@@ -69,6 +75,7 @@ def measure(directory: Path, examples: dict[str, Examples]) -> None:
     for name, info in engine.manifest.variants.items():
         measured = msgspec.structs.replace(
             info,
+            parameters=_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
             head_reference_s=references[name][1],
             accuracy={split: tuple(each[name].results.correct.mean(axis=1).tolist()) for split, each in found.items()},
@@ -77,6 +84,21 @@ def measure(directory: Path, examples: dict[str, Examples]) -> None:
         variants[name] = _calibrated(measured, engine.manifest.exit_ends, found[SPLITS[0]][name].results) if has_entropies else measured
     pictures = _timed_decoding(engine.manifest, examples[SPLITS[0]])
     write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
+
+
+def _parameters(engine: Engine, variant: str, tensors: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
+    """`VariantInfo.parameters` of a user's network: small tensors without a batch axis, or of integers.  Texts become empty ones."""
+    manifest = engine.manifest
+    found: dict[str, tuple[int | float, ...]] = {}
+    for cut in range(manifest.num_stages if manifest.own_inputs else 0):
+        for index, tensor in enumerate(tensors):
+            is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
+            if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
+                found[f"0/{index}"] = (0,)
+            elif is_setting and 0 < tensor.size <= MAX_PARAMETERS and tensor.dtype != bool and np.isfinite(tensor).all():
+                found[f"{cut}/{index}"] = tuple(tensor.reshape(-1).tolist())
+        tensors = engine.run(variant, cut, cut + 1, None, tensors)
+    return found
 
 
 def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | None:

@@ -39,16 +39,14 @@ class Form(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Progress) -> dict[str, Form]:
-    """Make the networks of all variants, beginning with the original one, and train those that the specification says.
+    """Make and train the networks of all variants of a model that is trained here, beginning with the original one.
 
     `weights_path`: file of the trained weights; see `trained_network`.  `progress`: called with the completed share of the whole training.
     Raises InvalidModel if the network does not fit the data, and InvalidConfig for a variant that the network cannot have; see also
     `check_forms`.
     """
-    example = torch.from_numpy(train.images[0])
+    example = torch.from_numpy(train.inputs(0)[0])
     wanted = [form for form in FORM_NAMES[1:] if form in {parse_variant(variant).form for variant in spec.variants}]
-    if not spec.is_trained_here:
-        return {DENSE: make_untrained(spec, num_classes, train.inputs(0))}
     num_trained = 1 + len(wanted)
     network = trained_network(spec, num_classes, train, weights_path, lambda done: progress("training", done / num_trained))
     make = partial(trainable_network, spec, num_classes, example)
@@ -71,7 +69,7 @@ def check_forms(spec: ModelSpec, untrained: nn.Module, example: torch.Tensor) ->
 
 def make_untrained(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> Form:
     """Make the untrained network.  `num_classes` has no effect without a data set.  Errors as for `make_forms`."""
-    tensors = [torch.from_numpy(each) for each in inputs]
+    tensors = [torch.tensor(each) for each in inputs]
     example = tensors if len(tensors) > 1 else tensors[0]
     return _form(untrained_network(spec, num_classes, example), example)
 

@@ -18,14 +18,19 @@ SCOPES_KEY = "pkg.torch.onnx.name_scopes"
 
 
 def stage(
-    model: onnx.ModelProto, *, after: Sequence[str] = (), max_stages: int = MAX_STAGES, examples: Sequence[np.ndarray] = ()
+    model: onnx.ModelProto,
+    *,
+    after: Sequence[str] = (),
+    max_stages: int = MAX_STAGES,
+    examples: Sequence[np.ndarray] = (),
+    declared: Sequence[onnx.ValueInfoProto] = (),
 ) -> StagedGraph:
     """Cut a graph with inferred shapes after the submodules `after`, or automatically if there are none.
 
-    `examples`: an array for each input; places whose tensors may not be finite are not cut.
+    `examples`: an array for each input; places whose tensors may not be finite are not cut.  `declared`: as for `StagedGraph`.
     Raises InvalidModel if the graph cannot be cut so.
     """
-    return stage_at(model, find_stages(model, after, max_stages, examples)[1])
+    return stage_at(model, find_stages(model, after, max_stages, examples)[1], declared)
 
 
 def find_stages(
@@ -38,14 +43,14 @@ def find_stages(
     return candidates, cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
 
 
-def stage_at(model: onnx.ModelProto, cuts: Sequence[Candidate]) -> StagedGraph:
+def stage_at(model: onnx.ModelProto, cuts: Sequence[Candidate], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
     """Cut a graph at `cuts`, beginning with the input.  The last exit's head is after the last cut."""
     outputs = exit_outputs(model.graph)
     ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {len(outputs) - 1: len(cuts) - 1}
     missing = [exit for exit in range(len(outputs)) if exit not in ends]
     if missing:
         raise InvalidModel(f"there must be a cut at every exit, but none is at exits {missing}; cuts are {[cut.position for cut in cuts]}")
-    return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))])
+    return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))], declared)
 
 
 def cuts_after(graph: onnx.GraphProto, candidates: Sequence[Candidate], names: Sequence[str]) -> tuple[Candidate, ...]:

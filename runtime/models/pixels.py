@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 from torch import nn
 from torch.nn import functional
+
+from drlctl.runtime.pictures import PictureSpec
 
 WHITE = 255.0
 
@@ -25,20 +25,23 @@ class PixelInput(nn.Module):
 
 
 class Normalised(nn.Module):
-    """A network behind the subtraction of a mean and the division by a standard deviation, each with one number per channel or in all."""
+    """A network for pictures with red, green and blue in 0..1, made from one that expects the values of a preprocessing."""
 
     gain: torch.Tensor
     offset: torch.Tensor
 
-    def __init__(self, network: nn.Module, mean: Sequence[float], std: Sequence[float]) -> None:
+    def __init__(self, network: nn.Module, pictures: PictureSpec) -> None:
         super().__init__()
         self.network = network
-        self.register_buffer("gain", 1 / torch.tensor(std).view(1, -1, 1, 1), persistent=False)
-        self.register_buffer("offset", -torch.tensor(mean).view(1, -1, 1, 1) * self.gain, persistent=False)
+        self.is_blue_first = pictures.colours == "bgr"
+        gain, offset = pictures.affine()
+        self.register_buffer("gain", torch.from_numpy(gain) * WHITE, persistent=False)
+        self.register_buffer("offset", torch.from_numpy(offset), persistent=False)
 
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
         """float32 [N, C, H, W] -> output of the network"""
-        result: torch.Tensor | list[torch.Tensor] = self.network(image * self.gain + self.offset)
+        ordered = image.flip(1) if self.is_blue_first else image
+        result: torch.Tensor | list[torch.Tensor] = self.network(ordered * self.gain + self.offset)
         return result
 
 

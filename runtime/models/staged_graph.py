@@ -7,7 +7,7 @@ graph, the tensors do not separate it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property
 
 import msgspec
@@ -26,17 +26,43 @@ class StagedGraph:
 
     `cuts[k]` has the names of the tensors at cut k, and `cuts[0]` the graph's inputs.  Exit e is after `exit_ends[e]` stages, and its
     answer has the tensors `exit_outputs[e]`.
+
+    The model notes the shapes of a typical request.  `declared`: its inputs with the shapes that they may have, if a user's network
+    says so.  Segments then take all shapes that can follow from these.
     """
 
     def __init__(
-        self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]], exit_outputs: Sequence[Sequence[str]], exit_ends: Sequence[int]
+        self,
+        model: onnx.ModelProto,
+        cuts: Sequence[Sequence[str]],
+        exit_outputs: Sequence[Sequence[str]],
+        exit_ends: Sequence[int],
+        declared: Sequence[onnx.ValueInfoProto] = (),
     ) -> None:
-        self.model = onnx.shape_inference.infer_shapes(model, strict_mode=True)
+        self.model = onnx.shape_inference.infer_shapes(model, strict_mode=not declared)
         self.cuts = tuple(tuple(cut) for cut in cuts)
         self.exit_outputs = tuple(tuple(outputs) for outputs in exit_outputs)
         self.exit_ends = tuple(exit_ends)
-        if any(attribute.HasField("g") for node in model.graph.node for attribute in node.attribute):
-            raise InvalidModel("a graph with If, Loop or Scan cannot be cut, because their bodies can use tensors from before a cut")
+        self.declared = tuple(declared)
+
+    def with_model(self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]] = ()) -> StagedGraph:
+        """Another form of this graph.  `cuts`: the names of its tensors at the cuts, if they are others."""
+        return StagedGraph(model, cuts or self.cuts, self.exit_outputs, self.exit_ends, self.declared)
+
+    def without(self, dropped: Collection[int]) -> StagedGraph:
+        """This graph without some of the cuts 1..S.  Raises InvalidModel if an exit needs one, or if none would remain."""
+        kept = [cut for cut in range(self.num_stages + 1) if cut not in dropped]
+        early = self.exit_ends[:-1]
+        if not set(early).isdisjoint(dropped) or kept[-1] <= max(early, default=0):
+            raise InvalidModel(f"the cuts {sorted(dropped)} change the answer, and an exit needs one of them")
+        ends = [*map(kept.index, early), len(kept) - 1]
+        return StagedGraph(self.model, [self.cuts[cut] for cut in kept], self.exit_outputs, ends, self.declared)
+
+    @property
+    def is_varying(self) -> bool:
+        """Whether the shape of a tensor at a cut or of an output can depend on the input."""
+        names = (name for tensors in (*self.cuts, *self.exit_outputs) for name in tensors)
+        return not all(has_fixed_shape(self._allowed(name)) for name in names)
 
     @property
     def num_stages(self) -> int:
@@ -87,7 +113,7 @@ class StagedGraph:
                 weights.add(name)
             elif name in self._producers:
                 nodes.add(self._producers[name])
-                stack.extend(self.model.graph.node[self._producers[name]].input)
+                stack.extend(read_by(self.model.graph.node[self._producers[name]]))
             else:
                 raise InvalidModel(f"cut {list(inputs)} does not separate {list(outputs)} from the graph's input {name!r}")
         return nodes, weights
@@ -97,7 +123,7 @@ class StagedGraph:
         out_values = []
         for name in outputs:
             value = onnx.ValueInfoProto()
-            value.CopyFrom(self._values[name])
+            value.CopyFrom(self._allowed(name))
             if name in inputs:  # a skip connection past this segment; ONNX needs a node between input and output
                 value.name = f"{name}_passed"
                 body.append(helper.make_node("Identity", [name], [value.name]))
@@ -105,7 +131,7 @@ class StagedGraph:
         graph = helper.make_graph(
             body,
             "segment",
-            [self._values[name] for name in inputs],
+            [self._allowed(name) for name in inputs],
             out_values,
             initializer=[weight for name, weight in self._weights.items() if name in weights],
         )
@@ -114,6 +140,28 @@ class StagedGraph:
         model.ir_version = min(self.model.ir_version, IR_VERSION)
         check_well_formed(model)
         return model
+
+    def _allowed(self, name: str) -> onnx.ValueInfoProto:
+        """The type of a tensor for all requests.  Lengths that ONNX cannot infer are variable."""
+        typical = self._values[name]
+        if not self.declared:
+            return typical
+        extents = typical.type.tensor_type.shape.dim
+        inferred = self._inferred[name].type.tensor_type.shape.dim if name in self._inferred else ()
+        shape: list[int | None] = [one.dim_value if one.HasField("dim_value") else None for one in inferred]
+        if len(shape) != len(extents) or any(one not in (None, other.dim_value) for one, other in zip(shape, extents, strict=True)):
+            shape = [None] * len(extents)
+        return helper.make_tensor_value_info(name, typical.type.tensor_type.elem_type, shape)
+
+    @cached_property
+    def _inferred(self) -> dict[str, onnx.ValueInfoProto]:
+        """The shapes that follow from the declared inputs."""
+        model = onnx.ModelProto()
+        model.CopyFrom(self.model)
+        del model.graph.value_info[:], model.graph.input[:], model.graph.output[:]
+        model.graph.input.extend(self.declared)
+        graph = onnx.shape_inference.infer_shapes(model, data_prop=True).graph
+        return {value.name: value for value in (*graph.value_info, *graph.input)}
 
     @cached_property
     def _producers(self) -> dict[str, int]:
@@ -127,6 +175,22 @@ class StagedGraph:
     def _values(self) -> dict[str, onnx.ValueInfoProto]:
         graph = self.model.graph
         return {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
+
+
+def read_by(node: onnx.NodeProto) -> list[str]:
+    """Names of the tensors that an operator reads.  The bodies of If, Loop and Scan can read tensors from outside."""
+    names = list(node.input)
+    for body in (attribute.g for attribute in node.attribute if attribute.HasField("g")):
+        own = {value.name for value in (*body.input, *body.initializer)} | {name for inner in body.node for name in inner.output}
+        used = [*(name for inner in body.node for name in read_by(inner)), *(value.name for value in body.output)]
+        names += [name for name in used if name not in own]
+    return names
+
+
+def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
+    """Whether the lengths of all axes of a tensor are known."""
+    kind = value.type.tensor_type
+    return kind.HasField("shape") and all(extent.HasField("dim_value") for extent in kind.shape.dim)
 
 
 def _strip(graph: onnx.GraphProto) -> None:
@@ -155,7 +219,7 @@ def tensor_spec(value: onnx.ValueInfoProto | None, name: str) -> TensorSpec:
     kind = value.type.tensor_type
     shape = tuple(extent.dim_value for extent in kind.shape.dim)
     dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name
-    if any(extent < 1 for extent in shape):
+    if not has_fixed_shape(value):
         raise InvalidModel(f"tensor {name!r} has no fixed shape, but {shape}")
     try:
         return msgspec.convert({"shape": shape, "dtype": dtype}, TensorSpec)

@@ -64,7 +64,7 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
     """
     if not spec.dataset:
         if spec.example:
-            return (), dict.fromkeys(("train", *SPLITS), load_arrays(Path(spec.example), spec.inputs))
+            return (), dict.fromkeys(("train", *SPLITS), load_arrays(Path(spec.example), spec.own_inputs))
         rng, further = np.random.default_rng(spec.fit.seed), tuple(spec.further_inputs.values())
         num_bytes = sum(math.prod(each.shape) * np.dtype(each.dtype).itemsize for each in (spec.input, *further))
         num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, num_bytes)))
@@ -79,15 +79,19 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
 
 def untrained_network(spec: ModelSpec, num_classes: int, example: Example) -> nn.Module:
     """The untrained network.  `num_classes`: 0 without a data set, or if it is unknown.  Errors as for `trainable_network`."""
-    if spec.has_labels and num_classes and isinstance(example, torch.Tensor):
+    if spec.has_labels and not spec.is_untouched and num_classes and isinstance(example, torch.Tensor):
         with seeded(spec.fit.seed):
             return trainable_network(spec, num_classes, example)
-    network = _with_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
-    if names := tuple(spec.inputs if spec.input_name else spec.further_inputs):
-        network = KeywordInputs(network, names, spec.boolean_inputs)
-    network = _with_exits(spec, network, example)
+    network = own_network(spec) if spec.is_untouched else _with_exits(spec, own_network(spec), example)
     check_outputs(network.eval(), example)
     return network
+
+
+def own_network(spec: ModelSpec) -> nn.Module:
+    """The factory's network with the specification's weights.  It takes all inputs by position.  Raises InvalidModel."""
+    network = _with_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
+    names = tuple(spec.inputs if spec.input_name else spec.further_inputs)
+    return KeywordInputs(network, names) if names else network
 
 
 def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Callable[[float], None]) -> nn.Module:
@@ -138,22 +142,15 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
         network = ListedLogits(network, is_tensor=isinstance(results, torch.Tensor))
     shapes = [tuple(tensor.shape) for tensor in name_tensors(results).values()]
     if set(shapes) != {(1, num_classes)}:
-        raise InvalidModel(wrong_outputs(spec, num_classes, shapes))
+        raise InvalidModel(_wrong_outputs(spec, num_classes, shapes))
     if len(shapes) > 1 and spec.exit_weights and len(spec.exit_weights) != len(shapes):
         raise InvalidConfig(f"{spec.name}: {len(spec.exit_weights)} exit weights for {len(shapes)} exits; give one each")
     return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # missing in torch's annotations
 
 
-def wrong_outputs(spec: ModelSpec, num_classes: int, shapes: Sequence[object]) -> str:
+def _wrong_outputs(spec: ModelSpec, num_classes: int, shapes: Sequence[object]) -> str:
     """The message for a network whose outputs do not fit the classes of the data."""
-    advice = (
-        "; name the network's classes with --classes, use the data without labels (--unlabelled), or train a new last layer with"
-        " `drlctl models build`"
-    )
-    return (
-        f"{spec.factory or 'the graph'} must return logits of shape (1, {num_classes or 'C'}) at each exit for one input, got"
-        f" {', '.join(map(str, shapes))}{'' if spec.fit.epochs else advice}"
-    )
+    return f"{spec.factory} must return logits of shape (1, {num_classes}) at each exit for one input, got {', '.join(map(str, shapes))}"
 
 
 def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
@@ -169,7 +166,7 @@ def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
 
 def _with_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
     if spec.scale_pixels:
-        network = PixelInput(network if spec.pictures is None else Normalised(network, spec.pictures.mean, spec.pictures.std))
+        network = PixelInput(network if spec.pictures is None else Normalised(network, spec.pictures))
     if not spec.num_exits:
         return network
     if not isinstance(example, torch.Tensor):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 
@@ -22,7 +23,7 @@ FATAL = 4
 """Highest severity of ONNX Runtime's log messages."""
 
 
-def trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> ort.InferenceSession:
+def trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True) -> ort.InferenceSession:
     """A session with one thread that logs no errors, because the caller handles them.
 
     Raises ONNX Runtime's own exceptions, whose only common base is Exception.
@@ -30,9 +31,12 @@ def trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> ort.
     options = ort.SessionOptions()
     options.intra_op_num_threads = 1
     options.log_severity_level = FATAL
+    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
+    if not optimised:
+        options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
     outside = [tensor.name for tensor in model.graph.initializer if tensor.data_location == onnx.TensorProto.EXTERNAL]
     options.add_external_initializers(outside, [ort.OrtValue.ortvalue_from_numpy(weights[name]) for name in outside])
-    return ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
+    return ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"], enable_fallback=0)
 
 
 # ----------------------------------------------------------------

@@ -12,6 +12,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.added.settings import Settings
 
 FORM_NAMES = (
     "dense",  # the network as it is
@@ -85,19 +86,16 @@ class AddOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Folder of pictures, or a file of arrays, whose labels are not used."""
     example: str = ""
     """File of arrays."""
-    answer: str = ""
-    """Kind of the answer (runtime/inference/quality.py).  Default: found from its tensors."""
-    classes: str = ""
-    """Text file with the name of one output per line."""
+    settings: Settings = Settings()
+    """The preprocessing and the meaning of the outputs, as far as the user gives them."""
+    has_exits: bool = False
+    """Whether the network's outputs are exits, the shallowest first."""
     shape: tuple[int, ...] = ()
     """Of the first input, with a batch of one."""
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype of the other inputs."""
     dtype: str = "float32"
     """Of the first input, if it is not a picture."""
-    resize: int = 0
-    mean: tuple[float, ...] = ()
-    std: tuple[float, ...] = ()
     variants: tuple[str, ...] = ()
     """Default: fp32, and int8 if there are pictures and the network has convolutions."""
     epochs: int = 0

@@ -29,7 +29,7 @@ def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarra
         if array.nbytes >= MIN_DETACHED_BYTES and array.dtype.name in _DTYPES:
             arrays[tensor.name] = array
             tensor.CopyFrom(_reference(tensor))
-    return StagedGraph(model, graph.cuts, graph.exit_outputs, graph.exit_ends), arrays
+    return graph.with_model(model), arrays
 
 
 def detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:

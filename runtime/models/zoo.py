@@ -10,9 +10,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.variant_names import FORM_NAMES, GRAPH_NAMES, SHARED_FORMS, parse_variant
+from drlctl.runtime.pictures import PictureSpec
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}")
 """Valid names of models, which are also names of files."""
@@ -43,23 +46,6 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
 
 
-class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Preparation of pictures for a trained network: resize, crop to the input's size, scale to 0..1, normalise."""
-
-    resize: int = 0
-    """Length of a picture's shorter side before the crop at its centre.  0: that of the input."""
-    mean: tuple[float, ...] = (0.0,)
-    """Of each channel, or one for all, subtracted from values in 0..1."""
-    std: tuple[float, ...] = (1.0,)
-    """The differences are divided by it."""
-
-    def __post_init__(self) -> None:
-        if len(self.mean) != len(self.std) or not self.mean or min(self.std) <= 0:
-            raise InvalidConfig(
-                f"mean and std must have one number for each channel, and std only positive ones; got {self.mean}, {self.std}"
-            )
-
-
 class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The specification of a model: network, data set, cuts and variants."""
 
@@ -82,21 +68,30 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype, for networks with several inputs, such as a mask.  The names are those of the ONNX graph's inputs, or of
     keyword arguments of `forward`."""
-    boolean_inputs: tuple[str, ...] = ()
-    """Names of inputs that a factory's network needs as booleans.  They are sent as uint8."""
+    own_inputs: tuple[TensorType, ...] = ()
+    """The inputs of a trained network that a user has added.  `input` and `further_inputs` are those of a typical request."""
+    own_outputs: tuple[TensorType, ...] = ()
+    has_exits: bool = False
+    """Whether the outputs of such a network are exits, the shallowest first."""
     dataset: str = ""
     """Name or path of the data set for training and accuracies, a folder or a file of arrays.  Empty: the model is not trained, and inputs
     are random."""
     labels: Literal["data", "network"] = "data"
-    """"network": the data have no labels, so the answers of the fp32 network are used, and accuracy is agreement with it."""
+    """"network": the data have no labels, so the answers of the untouched network are used, and accuracy is agreement with it."""
     answer: str = ""
-    """Kind of the network's answer (runtime/inference/quality.py).  Empty: found from its tensors."""
+    """Kind of the network's answer (runtime/inference/quality.py).  Empty: classes, if it returns logits [1, C]."""
+    reading: Reading = Reading()
     classes: tuple[str, ...] = ()
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
     pictures: PictureSpec | None = None
     """Preparation of pictures.  None: they have the size of the input, and need no normalisation."""
     sampling_rate_hz: int = 0
     """Of sounds, for a network whose input is their samples.  0: the data are something else."""
+    standardises_sounds: bool = False
+    origins: dict[str, str] = {}
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    """These four are as in the manifest."""
     fit: FitSpec = FitSpec(epochs=0)
     """Settings of the training.  Without a data set they are the defaults for a user's own."""
     exit_weights: tuple[float, ...] = ()
@@ -132,6 +127,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     def is_trained_here(self) -> bool:
         """Whether a network is trained for the model."""
         return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != FORM_NAMES[0] for name in self.variants))
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether nodes run a user's network as it is, with its own inputs."""
+        return bool(self.own_inputs) and not self.is_trained_here
 
     def __post_init__(self) -> None:
         if NAME_PATTERN.fullmatch(self.name) is None:

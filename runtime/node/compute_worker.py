@@ -21,8 +21,7 @@ from drlctl.runtime.host.durations import ShortestDurations, SmoothedDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.early_exit import run_segment
-from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.sessions import sample
+from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.messages import client_of
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
@@ -196,7 +195,7 @@ class ComputeWorker(JobThread[Job, Done]):
         host_s: list[float] = []
         engine = self._engines[job.model]
         try:
-            inputs = [sample(spec, np.random.default_rng(0)) for spec in engine.manifest.variants[job.variant].cuts[job.start]]
+            inputs = random_inputs(engine.manifest.variants[job.variant], job.start, np.random.default_rng(0))
             began_s, warm_ups = time.perf_counter(), 0
             while len(host_s) < job.repeats:
                 if self.stopping.is_set():

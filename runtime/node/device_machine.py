@@ -31,6 +31,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, MalformedMessage
+from drlctl.runtime.inference.answers import best_class, is_answer
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.tenancy import Refusal
@@ -533,36 +534,25 @@ class DeviceMachine(NodeMachine):
         self.counters["results"] += 1
         self._cache.keep(task, logits, exit, at_s)
         wanted = answer if task.with_output else ()
-        if not self.models.find(task.model).classes:
+        found = best_class(self.models.find(task.model), answer)
+        if found is None:
             return [self._outcome(task, "ok", "", at_s, output=wanted)]
-        best, confidence = self._meaning(answer[0])
+        best, confidence = found
         given = StreamAnswer(prediction=best, confidence=confidence, exit=exit)
         if self._streams is not None and task.stream is not None and task.filter_result is not None and task.reused != "cache-similar":
             self._streams.processed(task.stream, task.filter_result, given)  # answers of similar inputs would spread their errors
         return [self._outcome(task, "ok", "", at_s, prediction=best, confidence=confidence, output=wanted)]
 
     def _answer(self, task: DeviceTask, logits: Payload, exit: int) -> tuple[np.ndarray, ...] | None:
-        """The tensors of the exit's answer, such as logits; None if they have wrong sizes or are not finite."""
+        """The tensors of the exit's answer, such as logits; None unless the model can have computed them."""
         manifest = self.models.find(task.model)
         if task.decision is None or not 0 <= exit < len(manifest.exit_ends):
             return None
-        sizes = [math.prod(spec.shape) for spec in manifest.variants[task.decision.variant].outputs[exit]]
-        if [math.prod(spec.shape) for spec in logits.specs] != sizes:
-            return None
         try:
-            tensors = unpack(logits).tensors
+            tensors = tuple(unpack(logits).tensors)
         except MalformedMessage:
             return None
-        if not all(np.isfinite(tensor).all() for tensor in tensors):
-            return None
-        return tuple(tensors)
-
-    def _meaning(self, logits: np.ndarray) -> tuple[int, float]:
-        """The most likely class, and its softmax probability."""
-        scores = logits.reshape(-1).astype(np.float64)
-        shares = np.exp(scores - scores.max())
-        best = int(scores.argmax())
-        return best, float(shares[best] / shares.sum())
+        return tensors if is_answer(manifest, task.decision.variant, exit, tensors) else None
 
     def _fail(self, task: Task, status: Status, message: str, at_s: float) -> list[Instruction]:
         assert isinstance(task, DeviceTask)

@@ -14,7 +14,7 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, load_sample
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import KINDS
+from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import TIERS, Decision, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
@@ -90,7 +90,7 @@ def _correct(
     engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...]
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
-    ends, kind, lossy = engine.manifest.exit_ends, KINDS[engine.manifest.answer], [codec for codec in cuts if not is_lossless(codec)]
+    ends, kind, lossy = engine.manifest.exit_ends, kind_of(engine.manifest), [codec for codec in cuts if not is_lossless(codec)]
     right = {codec: np.array([[[bit == "1" for bit in line] for line in plain]] * (ends[-1] + 1)) for codec in lossy}
     last = max((cut for codec in lossy for cut in cuts[codec]), default=0)
 

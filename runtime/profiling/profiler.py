@@ -6,6 +6,7 @@ Overheads are 0 in its profiles. envs/simulation/calibration.py fits them to rec
 from __future__ import annotations
 
 import datetime
+import math
 import platform
 import statistics
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,8 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import SPLITS, load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.host.steal import least_disturbed
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
@@ -104,7 +107,7 @@ def measure_profile(
         measured_at=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         takes_pictures=manifest.pictures is not None,
         files=_profile_files(engine, model_dir, variants),
-        classes=manifest.classes,
+        classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
         variants=variants,
         result_bytes=_result_bytes(manifest),
@@ -190,13 +193,14 @@ def cut_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, .
         return values
 
     every = map_in_threads(values_at_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
-    raw, *inner = (np.stack(values) for values in zip(*every, strict=True))
+    raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))
     return (1.0, *(distance_correlation(raw, values) for values in inner))
 
 
 def _flat(tensors: Sequence[np.ndarray]) -> np.ndarray:
     room = LEAKAGE_VALUES // len(tensors)
-    return np.concatenate([tensor.reshape(-1)[:: 1 + (tensor.size - 1) // room].astype(np.float32) for tensor in tensors])
+    values = [tensor.reshape(-1)[:: max(1, math.ceil(tensor.size / room))].astype(np.float32) for tensor in tensors]
+    return np.nan_to_num(np.concatenate(values), posinf=0.0, neginf=0.0)
 
 
 def _link_profile(links: tuple[LinkView, ...], index: int) -> LinkProfile:

@@ -14,6 +14,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, content_version, question_of
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
@@ -66,14 +67,16 @@ class RequestCache:
     ) -> Inspect:
         """The instruction to inspect a request's input, the tensors of cut `stage`. Fresh requests get no fingerprint."""
         manifest = self._models.find(_model_of(task))
+        is_file = stage == 0 and manifest.is_file(task.payload.specs)
+        is_typical = is_file or (stage == 0 and task.payload.specs == manifest.inputs)  # others have other sizes or ranges of values
         return Inspect(
             request_id=task.request_id,
             payload=task.payload,
-            file_for=manifest if stage == 0 and manifest.is_file(task.payload.specs) else None,
+            file_for=manifest if is_file else None,
             digest=self.in_use and not task.fresh,
-            sketcher=self._sketchers.get(manifest.model) if stage == 0 else None,
-            thumbnail_side=thumbnail_side,
-            difficulty=difficulty,
+            sketcher=self._sketchers.get(manifest.model) if is_typical else None,
+            thumbnail_side=thumbnail_side if is_typical else 0,
+            difficulty=difficulty if is_typical else None,
             slowdown=slowdown,
         )
 
@@ -139,7 +142,10 @@ class RequestCache:
         return tensors if self._fits(model, tensors) else []
 
     def _fits(self, model: str, tensors: list[np.ndarray]) -> bool:
-        num_classes = len(self._models.find(model).classes)
+        manifest = self._models.find(model)
+        if manifest.own_outputs:
+            return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
+        num_classes = len(manifest.classes)
         fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
         return fits and all(np.isfinite(tensor).all() for tensor in tensors)
 

@@ -5,23 +5,22 @@ They are in a file of `numpy.savez`, with one array [N, ...] for each input of t
     labels    whole numbers [N], indices of the network's outputs
     classes   names of the outputs
 
-A file of `numpy.save` has one array, which is called `input`.
+An input that is the same for all examples may have an array without the first axis.  A file of `numpy.save` has one array, which is called `input`.
 """
 
 from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import numpy as np
 from numpy.lib.npyio import NpzFile
 
-from drlctl.runtime.errors import InvalidDataset, InvalidTensor
-from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
+from drlctl.runtime.errors import InvalidDataset
 
 T = TypeVar("T")
 
@@ -35,15 +34,9 @@ class Arrays(NamedTuple):
     """The content of a file."""
 
     inputs: dict[str, np.ndarray]
-    """Name -> [N, ...]"""
     labels: np.ndarray | None
     """int64 [N]"""
     classes: tuple[str, ...]
-
-    @property
-    def num_examples(self) -> int:
-        """Length of the first axis, which all arrays have."""
-        return len(next(iter(self.inputs.values())))
 
 
 def is_array_file(source: str | Path) -> bool:
@@ -51,19 +44,18 @@ def is_array_file(source: str | Path) -> bool:
     return Path(source).suffix.lower() in SUFFIXES
 
 
-def read_arrays(path: Path) -> Arrays:
-    """Read a file of `numpy.savez` or `numpy.save`, without pickle.  Raises InvalidDataset if it cannot be read or is not as described."""
+def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
+    """Read a file of `numpy.savez` or `numpy.save`, without pickle.  `names`: those of the network's inputs, which may be `labels` too.
+
+    Raises InvalidDataset if it cannot be read or is not as described.
+    """
     inputs = _read(path)
-    labels, classes = inputs.pop(LABELS, None), inputs.pop(CLASSES, np.empty(0, dtype=str))
-    if not inputs or not all(array.ndim and len(array) for array in inputs.values()):
-        raise InvalidDataset(f"{path} must have an array [N, ...] for each input of the network, got {_describe(inputs)}")
-    count = len(next(iter(inputs.values())))
-    if any(len(array) != count for array in inputs.values()):
-        raise InvalidDataset(f"all arrays of {path} must have the same number of examples in their first axis, got {_describe(inputs)}")
-    if labels is not None and (labels.shape != (count,) or labels.dtype.kind not in "iu" or labels.min() < 0):
-        raise InvalidDataset(
-            f"`labels` in {path} must be {count} whole numbers from 0, one for each example, got {_describe({LABELS: labels})}"
-        )
+    extras = {name: inputs.pop(name) for name in (LABELS, CLASSES) if name in inputs and name not in names}
+    labels, classes = extras.get(LABELS), extras.get(CLASSES, np.empty(0, dtype=str))
+    if not inputs:
+        raise InvalidDataset(f"{path} must have an array [N, ...] for each input of the network, got none")
+    if labels is not None and (labels.ndim != 1 or labels.dtype.kind not in "iu" or labels.min(initial=0) < 0):
+        raise InvalidDataset(f"`labels` in {path} must be whole numbers from 0, one for each example, got {_describe({LABELS: labels})}")
     if classes.dtype.kind != "U" or classes.ndim != 1:
         raise InvalidDataset(f"`classes` in {path} must be names, numpy.array([...], dtype=str), got {_describe({CLASSES: classes})}")
     return Arrays(inputs, None if labels is None else labels.astype(np.int64), tuple(classes.tolist()))
@@ -81,18 +73,35 @@ def in_order(inputs: Mapping[str, T], names: Sequence[str], source: object) -> l
     return [inputs[name] for name in names]
 
 
-def sendable(array: np.ndarray) -> np.ndarray:
-    """The array, or one of uint8 if it is boolean, because messages have no booleans."""
-    return array.view(np.uint8) if array.dtype == bool else array
+def by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
+    """For each input, its tensors of all N examples as messages carry them: [N, ...].  `source`: for the message of InvalidDataset."""
+    arrays = in_order(found.inputs, [own.name for own in types], source)
+    columns = [to_message(_examples_of(array, own, source)) for array, own in zip(arrays, types, strict=True)]
+    counts = {len(column) for column in columns if len(column) != 1} | ({len(found.labels)} if found.labels is not None else set())
+    if len(counts) > 1 or 0 in counts:
+        every = found.inputs | ({LABELS: found.labels} if found.labels is not None else {})
+        raise InvalidDataset(f"all arrays of {source} must have the same number of examples in their first axis, got {_describe(every)}")
+    count = max(counts, default=1)
+    return [column if len(column) == count else column.repeat(count, axis=0) for column in columns]
 
 
-def spec_of_one(name: str, array: np.ndarray) -> TensorSpec:
-    """Shape and dtype of one example of an array [N, ...], with a batch of one.  Raises InvalidDataset for a type that cannot be sent."""
-    try:
-        return spec_of(sendable(array[:1]))
-    except InvalidTensor as exc:
-        fitting = "float32" if array.dtype.kind == "f" else "int64"
-        raise InvalidDataset(f"array {name!r}: {exc}; save it as array.astype({fitting!r})") from exc
+def has_dtype(array: np.ndarray, own: TensorType) -> bool:
+    """Whether the elements of an array have the type of an input."""
+    return array.dtype.kind in "OU" if own.dtype == TEXT else array.dtype == own.dtype
+
+
+def _examples_of(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:
+    """An array [N, ...] whose rows are tensors of the input, or rows of its batch, or an array that is one such tensor -> [N, ...]."""
+    if not has_dtype(array, own):
+        dtype = "str" if own.dtype == TEXT else own.dtype
+        raise InvalidDataset(f"the input {own.name!r} must be {dtype}, and {source} has {array.dtype}; save it as array.astype({dtype!r})")
+    if array.ndim and own.allows((1, *array.shape[1:])):
+        return array[:, None]
+    if array.ndim and own.allows(array.shape[1:]):
+        return array
+    if own.allows(array.shape):
+        return array[None]
+    raise InvalidDataset(f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first axis counts the examples")
 
 
 def _read(path: Path) -> dict[str, np.ndarray]:

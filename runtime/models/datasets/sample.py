@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.datasets import detect, folder, load_dataset
-from drlctl.runtime.models.datasets.arrays import LABELS, Arrays, in_order, is_array_file, read_arrays, sendable
+from drlctl.runtime.models.datasets.arrays import LABELS, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds, read_sound
-from drlctl.runtime.pictures import Frame, PictureFiles, find_all_pictures, find_pictures, read_pictures
+from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.datasets.folder import Pictures
@@ -50,7 +50,8 @@ def load_sample(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
     if spec.labels == "data":
         classes, parts = folder.list_pictures(Path(spec.dataset), find_sounds if is_sound else find_pictures)
         if spec.classes:
-            parts = {part: _relabelled(pictures, classes, spec.classes) for part, pictures in parts.items()}
+            outputs = output_of_folders(classes, spec.classes)
+            parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
     else:
         find = find_all_sounds if is_sound else find_all_pictures
         classes, parts = (), {"test": [(file, NO_LABEL) for file in find(Path(spec.dataset))]}
@@ -63,29 +64,25 @@ def load_sample(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
     }
 
 
-def load_arrays(path: Path, inputs: Mapping[str, TensorSpec]) -> Examples:
+def load_arrays(path: Path, types: Sequence[TensorType]) -> Examples:
     """All examples in a file of arrays, without labels.  Raises InvalidDataset."""
-    found = read_arrays(path)
-    return _examples(found, inputs, path, np.arange(found.num_examples))
+    first, *further = by_example(read_arrays(path, [own.name for own in types]), types, path)
+    return Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further))
 
 
 def _sample_arrays(spec: ModelSpec) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """Classes, which are empty if neither the file nor the specification names them, and examples of each part."""
     path = Path(spec.dataset)
-    found = read_arrays(path)
-    if spec.labels == "network":
-        found = found._replace(labels=None)
-    elif found.labels is None:
+    found = read_arrays(path, [own.name for own in spec.own_inputs])
+    if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
-    chosen = _choose({"train": list(range(found.num_examples))}, SIZES, np.random.default_rng(spec.fit.seed))
-    parts = {part: _examples(found, spec.inputs, path, np.array(indices)) for part, indices in chosen.items()}
-    return spec.classes or found.classes, parts
-
-
-def _examples(found: Arrays, inputs: Mapping[str, TensorSpec], path: Path, indices: np.ndarray) -> Examples:
-    first, *further = (sendable(array[indices][:, None]) for array in in_order(found.inputs, tuple(inputs), path))
-    labels = np.full(len(indices), NO_LABEL, dtype=np.int64) if found.labels is None else found.labels[indices]
-    return Examples(images=first, labels=labels, further=tuple(further))
+    first, *further = by_example(found, spec.own_inputs, path)
+    labels = np.full(len(first), NO_LABEL, dtype=np.int64) if found.labels is None or spec.labels == "network" else found.labels
+    chosen = _choose({"train": list(range(len(first)))}, SIZES, np.random.default_rng(spec.fit.seed))
+    return spec.classes or found.classes, {
+        part: Examples(images=first[rows], labels=labels[rows], further=tuple(each[rows] for each in further))
+        for part, rows in chosen.items()
+    }
 
 
 def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
@@ -116,22 +113,35 @@ def _drawn(examples: list[T], rng: np.random.Generator) -> list[T]:
     return [examples[index] for index in rng.permutation(len(examples))]
 
 
-def _relabelled(pictures: Pictures, classes: Sequence[str], outputs: Sequence[str]) -> Pictures:
-    unknown = sorted(set(classes) - set(outputs))
+def output_of_folders(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
+    """For the folder of each class, the index of the network's output: that with its name, or else its name as a number.
+
+    Raises InvalidDataset for a folder that matches no output, or several.
+    """
+    unknown = sorted(set(folders) - set(outputs))
+    if unknown and all(name.isdecimal() and int(name) < len(outputs) for name in folders):
+        return [int(name) for name in folders]
     if unknown:
-        raise InvalidDataset(f"the folders {', '.join(unknown[:5])} are not among the network's {len(outputs)} classes")
-    return [(file, outputs.index(classes[label])) for file, label in pictures]
+        raise InvalidDataset(
+            f"the folders {', '.join(unknown[:5])} are not among the network's {len(outputs)} classes, which begin with"
+            f" {', '.join(outputs[:3])}; rename them, or name the outputs with --classes"
+        )
+    if twice := [name for name in folders if outputs.count(name) > 1]:
+        raise InvalidDataset(
+            f"several outputs of the network are called {twice[0]!r}, so the pictures in that folder could belong to either;"
+            " give these outputs different names with --classes, and the folder one of them"
+        )
+    return [outputs.index(name) for name in folders]
 
 
 def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
     """`as_files`: keep the files, which requests send and which need less memory.  Else they are decoded once."""
     files, labels = zip(*pictures, strict=True)
     if spec.sampling_rate_hz:
-        sounds = np.stack([read_sound(file, spec.input.shape, spec.sampling_rate_hz) for file in files])
+        sounds = np.stack([read_sound(file, spec.input.shape, spec.sampling_rate_hz, standardise=spec.standardises_sounds) for file in files])
         return Examples(images=sounds, labels=np.array(labels, dtype=np.int64))
     _, channels, height, width = spec.input.shape
-    resize = spec.pictures.resize if spec.pictures is not None else 0
-    frame = Frame(height, width, resize)
+    frame = Frame(height, width, spec.pictures or PictureSpec())
     if not as_files:
         images = read_pictures(files, "L" if channels == 1 else "RGB", frame)[:, None]
         return Examples(images=images, labels=np.array(labels, dtype=np.int64))

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-import wave
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import warnings
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +12,8 @@ import numpy as np
 from drlctl.runtime.errors import InvalidDataset
 
 SUFFIX = ".wav"
-SAMPLE_BYTES = 2
+MIN_VARIANCE = 1e-7
+"""Added to the variance of a sound that is standardised.  Source: Wav2Vec2FeatureExtractor of transformers."""
 
 
 def find_sounds(folder: Path) -> list[Path]:
@@ -28,32 +28,43 @@ def find_all_sounds(folder: Path) -> list[Path]:
 
 def read_rate_hz(file: Path) -> int:
     """Sampling rate of a sound file.  Raises InvalidDataset."""
-    with _opened(file) as sound:
-        return sound.getframerate()
+    return _read(file)[0]
 
 
-def read_sound(file: Path, shape: Sequence[int], rate_hz: int) -> np.ndarray:
-    """The mean of a file's channels, float32 of this shape.  A longer sound is cut at its end, and a shorter one is followed by zeros.
+def read_samples(file: Path, rate_hz: int) -> np.ndarray:
+    """The mean of a file's channels, float32 [number of samples].  Raises InvalidDataset, also for another sampling rate."""
+    found_hz, values = _read(file)
+    if found_hz != rate_hz:
+        raise InvalidDataset(f"{file} must have {rate_hz} samples per second, got {found_hz}; convert it first")
+    if values.dtype.kind in "iu":
+        limits = np.iinfo(values.dtype)
+        half = (limits.max + 1 - limits.min) / 2
+        values = (values.astype(np.float64) - limits.min - half) / half
+    return (values.mean(axis=1) if values.ndim > 1 else values).astype(np.float32)
 
-    Raises InvalidDataset for another sampling rate, and for a file that is not a WAV file with 16 bits per sample.
+
+def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool = False) -> np.ndarray:
+    """Samples [T] as float32 of this shape.  A longer sound is cut at its end, and a shorter one is followed by zeros.
+
+    `standardise`: to the mean 0 and the variance 1, before the zeros are added.
     """
-    samples = np.zeros(math.prod(shape), dtype=np.float32)
-    with _opened(file) as sound:
-        if sound.getframerate() != rate_hz or sound.getsampwidth() != SAMPLE_BYTES:
-            raise ValueError(
-                f"it must have {rate_hz} samples per second with 16 bits, got {sound.getframerate()} with {8 * sound.getsampwidth()};"
-                " convert it first"
-            )
-        values = np.frombuffer(sound.readframes(len(samples)), dtype="<i2").reshape(-1, sound.getnchannels())
-    samples[: len(values)] = values.mean(axis=1) / -np.iinfo(np.int16).min
-    return samples.reshape(shape)
+    fitted = np.zeros(math.prod(shape), dtype=np.float32)
+    kept = samples[: len(fitted)]
+    fitted[: len(kept)] = (kept - kept.mean()) / np.sqrt(kept.var() + MIN_VARIANCE) if standardise and len(kept) else kept
+    return fitted.reshape(shape)
 
 
-@contextmanager
-def _opened(file: Path) -> Iterator[wave.Wave_read]:
-    """Open a sound file.  Errors, also those in the `with` block, become InvalidDataset."""
+def read_sound(file: Path, shape: Sequence[int], rate_hz: int, *, standardise: bool = False) -> np.ndarray:
+    """`read_samples`, then `fit_samples`."""
+    return fit_samples(read_samples(file, rate_hz), shape, standardise=standardise)
+
+
+def _read(file: Path) -> tuple[int, np.ndarray]:
+    """Sampling rate, and samples [T] or [T, number of channels], of a file with integers or floats."""
+    from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
+
     try:
-        with wave.open(str(file), "rb") as sound:
-            yield sound
-    except (OSError, EOFError, ValueError, wave.Error) as exc:
+        with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata
+            return wavfile.read(file)
+    except Exception as exc:  # scipy raises errors of many kinds for damaged files
         raise InvalidDataset(f"{file} is not a sound that can be read: {exc}") from exc

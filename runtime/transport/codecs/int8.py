@@ -9,7 +9,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import LEVELS, Affine, AsIs, Frame, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.raw import LOSSY_DTYPES, LEVELS, Affine, AsIs, Frame, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
 
 SMALLEST_SCALE = float(np.finfo(np.float32).tiny)
 """Smallest normal float32. A smaller scale would lose precision."""
@@ -26,7 +26,7 @@ class AffineInt8:
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """One byte per element. Raises InvalidTensor for infinities and NaN."""
-        if tensor.dtype.kind != "f":
+        if tensor.dtype not in LOSSY_DTYPES:
             return encode_as_is(tensor)
         flat = tensor.reshape(-1)
         parameters = fit(flat)
@@ -35,7 +35,7 @@ class AffineInt8:
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """The value in the middle of each level, in the spec's dtype."""
         dtype = dtype_of(spec)
-        if dtype.kind != "f":
+        if dtype not in LOSSY_DTYPES:
             parameters_of(header, AsIs)
             return read_raw(frame, spec)
         parameters = parameters_of(header, Affine)
@@ -44,7 +44,7 @@ class AffineInt8:
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Exact."""
-        return num_elements(spec) if dtype_of(spec).kind == "f" else raw_bytes(spec)
+        return num_elements(spec) if dtype_of(spec) in LOSSY_DTYPES else raw_bytes(spec)
 
 
 def fit(flat: np.ndarray) -> Affine:

@@ -20,8 +20,8 @@ IDENTITY = "identity"
 MAX_TENSOR_BYTES = 64 * 1024 * 1024
 """Limit for all tensors of one message, encoded and decoded. The largest ImageNet networks have activations below 13 MB."""
 
-MAX_TENSORS = 16
-"""Limit for the number of tensors in one message.  Cuts inside dense blocks, or across many branches, can have more."""
+MAX_TENSORS = 128
+"""Limit for the number of tensors in one message.  A language model has two inputs and two outputs for each of its layers."""
 
 
 class Payload(msgspec.Struct, frozen=True, kw_only=True):

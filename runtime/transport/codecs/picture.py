@@ -13,7 +13,7 @@ from PIL import Image
 
 from drlctl.runtime.errors import InvalidPicture, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import Frame, decode_picture, is_picture
+from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture, is_picture
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
 from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, raw_bytes, read_raw
 from drlctl.runtime.transport.codecs.raw import Frame as Content
@@ -24,6 +24,7 @@ times as long for 10 % fewer bytes, and WebP's default method 3 times as long fo
 NAME = re.compile(r"(avif|jpeg|webp)(\d{1,3})(?:/([248]))?")
 PIXELS_PER_BYTE = 8
 """For estimates before the first picture: 224 x 224 photographs took 0.3 to 1.7 bits per pixel."""
+_STRETCHED = PictureSpec(fit="stretch")
 
 
 class PictureCodec:
@@ -55,7 +56,7 @@ class PictureCodec:
             raise MalformedMessage(f"expected the specification of a picture, got {spec.dtype}{list(spec.shape)}")
         _, channels, height, width = spec.shape
         try:
-            return decode_picture(frame, channels, Frame(height, width), max_pixels=height * width)
+            return decode_picture(frame, channels, Frame(height, width, _STRETCHED), max_pixels=height * width)
         except InvalidPicture as exc:
             raise MalformedMessage(str(exc)) from exc
 

@@ -15,6 +15,8 @@ Frame = bytes | memoryview
 
 _DTYPE_NAMES: dict[np.dtype[Any], DType] = {np.dtype(name): name for name in get_args(DType)}
 _DTYPES: dict[str, np.dtype[Any]] = {name: dtype for dtype, name in _DTYPE_NAMES.items()}
+LOSSY_DTYPES = frozenset({np.dtype(np.float32), np.dtype(np.float16)})
+"""Lossy codecs leave tensors of other types unchanged."""
 
 
 def spec_of(tensor: np.ndarray) -> TensorSpec:

@@ -7,7 +7,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import AsIs, Frame, Sparse, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.raw import LOSSY_DTYPES, AsIs, Frame, Sparse, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
 from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_mask
 
 
@@ -26,7 +26,7 @@ class TopK:
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """Values and indices. Raises InvalidTensor for infinities and NaN."""
-        if tensor.dtype.kind != "f":
+        if tensor.dtype not in LOSSY_DTYPES:
             return encode_as_is(tensor)
         flat = tensor.reshape(-1)
         mask = largest(flat, self._kept(flat.size))
@@ -37,7 +37,7 @@ class TopK:
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Put the values at their indices, and zeros elsewhere."""
         dtype = dtype_of(spec)
-        if dtype.kind != "f":
+        if dtype not in LOSSY_DTYPES:
             parameters_of(header, AsIs)
             return read_raw(frame, spec)
         size, num_kept = num_elements(spec), parameters_of(header, Sparse).num_kept
@@ -52,7 +52,7 @@ class TopK:
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Upper bound, exact for tensors without zeros."""
         dtype, size = dtype_of(spec), num_elements(spec)
-        if dtype.kind != "f":
+        if dtype not in LOSSY_DTYPES:
             return raw_bytes(spec)
         return self._kept(size) * dtype.itemsize + bound_bytes(self._kept(size), size)
 

@@ -1,0 +1,59 @@
+"""The meaning of a model's outputs: which of them have the answer, and how classes and objects are read from them."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages.common import Count, Fraction
+
+CLASS = "class"
+LABELS = "labels"
+BOXES = "boxes"
+TENSORS = "tensors"
+"""Kinds of answers.  runtime/inference/quality.py has all."""
+
+LOGITS = "logits"
+PROBABILITIES = "probabilities"
+MIN_LABEL_PROBABILITY = 0.5
+"""Of several labels, those count that are more likely than not."""
+
+
+class Reading(msgspec.Struct, frozen=True, kw_only=True):
+    """How the answer is read from the outputs of a model."""
+
+    outputs: tuple[Count, ...] = (0,)
+    """Indices of the outputs that have the answer.  For boxes, they are in the order of their layout."""
+    scores: Literal["logits", "probabilities"] = "logits"
+    """What the model returns for its classes."""
+    boxes: str = ""
+    """Layout of a detector's outputs (runtime/inference/boxes.py)."""
+    min_confidence: Fraction = 0.25
+    """Less likely objects are left out.  Source of this default and the next: Ultralytics, `conf` and `iou` of `predict`."""
+    max_overlap: Fraction = 0.7
+    """Of two objects of a class with a larger IoU, only the more likely one counts."""
+
+    def logits(self, scores: np.ndarray) -> np.ndarray:
+        """Scores [..., C] of classes that exclude each other -> logits [..., C]."""
+        if self.scores == LOGITS:
+            return scores
+        return np.log(np.maximum(scores.astype(np.float64), np.finfo(np.float64).tiny))
+
+    def probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
+        """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
+        if self.scores == PROBABILITIES:
+            return scores.astype(np.float64)
+        return sigmoid(scores) if kind == LABELS else softmax(scores)
+
+
+def softmax(logits: np.ndarray) -> np.ndarray:
+    """Logits [..., C] -> probabilities with the sum 1, float64 [..., C], without overflow."""
+    exponentials = np.exp(logits.astype(np.float64) - logits.max(axis=-1, keepdims=True))
+    return exponentials / exponentials.sum(axis=-1, keepdims=True)
+
+
+def sigmoid(logits: np.ndarray) -> np.ndarray:
+    """Logits -> a probability for each, float64, without overflow."""
+    return np.exp(-np.logaddexp(0.0, -logits.astype(np.float64)))

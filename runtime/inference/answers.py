@@ -1,0 +1,44 @@
+"""The answer in a model's outputs: whether the model can have computed them, and their most likely class."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+
+
+def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+    """Whether tensors can be the outputs of an exit.
+
+    A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.
+    """
+    info = manifest.variants[variant]
+    expected = info.outputs[exit]
+    if info.varying:
+        fits = [tensor.dtype for tensor in outputs] == [spec.dtype for spec in expected]
+    else:
+        fits = [tensor.size for tensor in outputs] == [math.prod(spec.shape) for spec in expected]
+    if fits and manifest.own_outputs:
+        outputs = [outputs[index] for index in manifest.reading.outputs] if manifest.answer in (CLASS, LABELS, BOXES) else ()
+    return fits and all(np.isfinite(tensor).all() for tensor in outputs)
+
+
+def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
+    """The probability of each class or label, float64 [C].  None for another kind of answer, and for a batch of several inputs."""
+    if manifest.answer not in (CLASS, LABELS) or not manifest.classes:
+        return None
+    scores = outputs[manifest.reading.outputs[0]]
+    return manifest.reading.probabilities(scores.reshape(-1), manifest.answer) if scores.size == len(manifest.classes) else None
+
+
+def best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
+    """The most likely class of a classifier, and its probability.  None as for `class_probabilities`, and for several labels."""
+    probabilities = class_probabilities(manifest, outputs) if manifest.answer == CLASS else None
+    if probabilities is None:
+        return None
+    best = int(probabilities.argmax())
+    return best, float(probabilities[best])

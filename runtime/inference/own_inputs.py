@@ -1,0 +1,41 @@
+"""Conversion of a request's tensors to the inputs of a user's network: pictures are normalised, and texts decoded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_texts
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.pictures import PictureSpec
+
+
+class OwnInputs:
+    """The conversion for one network.
+
+    `types`: its inputs.  `pictures`: their preprocessing, or None.  `typical`: the tensors of cut 0, for pictures uint8 [1, C, H, W].
+    """
+
+    def __init__(self, types: Sequence[TensorType], pictures: PictureSpec | None, typical: Sequence[TensorSpec]) -> None:
+        self._types = types
+        self._pictures = pictures
+        self._pixels_shape = typical[0].shape[1:]
+        self._gain, self._offset = (pictures or PictureSpec()).affine()
+        self._is_channels_last = is_channels_last(types[0])
+
+    def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
+        """Pictures uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""
+        first = tensors[0]
+        if self._pictures is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
+            return [to_texts(tensor) if own.dtype == TEXT else tensor for own, tensor in zip(self._types, tensors, strict=True)]
+        values = first[:, ::-1] if self._pictures.colours == "bgr" else first
+        if self._types[0].dtype != "uint8":
+            values = values * self._gain
+            values += self._offset
+        return [np.ascontiguousarray(values.transpose(0, 2, 3, 1) if self._is_channels_last else values, self._types[0].dtype)]
+
+
+def is_channels_last(own: TensorType) -> bool:
+    """Whether an input has pictures as [N, H, W, C], as those of TensorFlow do."""
+    return own.shape is not None and len(own.shape) == 4 and own.shape[3] in {1, 3} and own.shape[1] not in {1, 3}

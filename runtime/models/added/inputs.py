@@ -1,0 +1,132 @@
+"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of pictures."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
+from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.added.settings import ASSUMED, Settings, Source
+from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.pictures import IMAGENET, PictureSpec
+
+PICTURE_SIDE = 224
+OTHER_LENGTH = 64
+"""Assumed lengths of the variable axes of pictures, and of other inputs without examples."""
+PICTURE_SETTINGS = PictureSpec.__struct_fields__
+
+_YOLO = Settings(fit="letterbox", interpolation="opencv", mean=(0.0,), std=(1.0,))
+_FAMILIES = {
+    "yolov5": _YOLO,
+    "yolov8": _YOLO,
+    "rows": _YOLO,
+    "yolox": msgspec.structs.replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
+    "rt-detr": Settings(mean=(0.0,), std=(1.0,)),
+    "torchvision": Settings(mean=(0.0,), std=(1.0,)),
+}
+"""Layout of boxes -> the usual preprocessing of such detectors.  Source: the example programs of their makers."""
+
+
+def module_inputs(arrays: Mapping[str, np.ndarray], options: AddOptions, picture: tuple[int, int] | None) -> list[TensorType]:
+    """The inputs of a PyTorch module, which is exported with fixed shapes: those of the arrays, of the options, or of a picture's size.
+
+    Raises InvalidConfig if nothing says them, and InvalidDataset for arrays that messages cannot carry.
+    """
+    if arrays:
+        names = list(arrays) if len(arrays) > 1 else ["input"]
+        return [_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in zip(names, arrays.values(), strict=True)]
+    shape = options.shape or ((1, 3, *picture) if picture else ())
+    if not shape:
+        raise InvalidConfig("the input is unknown; give pictures, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
+    further = [_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
+    return [_type("input", options.dtype, shape), *further]
+
+
+def typical_inputs(types: Sequence[TensorType], options: AddOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
+    """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
+
+    `length`: for those that are neither the first axis nor a picture's.  Raises InvalidModel and InvalidConfig.
+    """
+    names = [own.name for own in types]
+    if unknown := [name for name in options.further_inputs if name not in names[1:]]:
+        raise InvalidConfig(f"--input has {', '.join(unknown)}, but the graph's further inputs are {', '.join(names[1:]) or 'none'}")
+    given = {name: spec.shape for name, spec in options.further_inputs.items()} | ({names[0]: options.shape} if options.shape else {})
+    length = options.shape[-1] if options.shape else length
+    specs = []
+    for own in types:
+        if own.dtype == TEXT or (own.shape is None and own.name not in given):
+            raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
+        assumed = (1, 3, PICTURE_SIDE, PICTURE_SIDE) if len(own.shape or ()) == 4 else (1, *[length] * len(own.shape or ()))
+        shape = given.get(own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False)))
+        if not own.allows(shape):
+            raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
+        specs.append(TensorSpec(shape=shape, dtype=own.dtype))
+    return specs
+
+
+def can_take_pictures(types: Sequence[TensorType]) -> bool:
+    """Whether a network has one input that may be a picture, [1, C, H, W] or [1, H, W, C] with 1 or 3 channels."""
+    first, *further = types
+    shape = first.shape or (None,) * 4
+    is_numeric = first.dtype == "uint8" or first.dtype.startswith("float")
+    return not further and is_numeric and len(shape) == 4 and shape[0] in (1, None) and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
+
+
+def pixels_input(types: Sequence[TensorType], options: AddOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
+    """A picture for a network, uint8 [1, C, H, W], and whether the network fixes its size.  `size`: for one that does not.
+
+    Raises InvalidConfig for a network that takes no pictures.
+    """
+    if not can_take_pictures(types):
+        got = ", ".join(f"{own.name} {own}" for own in types)
+        raise InvalidConfig(
+            f"a network for pictures must have one input like 1x3x224x224 or 1x28x28x1, got {got}; give the data as arrays, in a .npz file"
+        )
+    (own,) = types
+    if options.shape and not (own.allows(options.shape) and len(options.shape) == 4):
+        raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, options.shape))}")
+    _, *sides = options.shape or own.shape or (None,) * 4
+    channels, height, width = (sides[2], *sides[:2]) if is_channels_last(own) else sides
+    default = size or (PICTURE_SIDE, PICTURE_SIDE)
+    return TensorSpec(shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"), bool(height and width)
+
+
+def assumed_pictures(known: Settings, channels: int) -> list[Source]:
+    """The preprocessing that is assumed where no source says it.  Only a classifier's or an embedding's pictures are cropped."""
+    family = _FAMILIES.get(known.boxes or "", Settings()) if known.answer == BOXES else Settings()
+    is_imagenet = channels == 3 and known.scale in (None, IMAGENET.scale)
+    usual = IMAGENET if is_imagenet else PictureSpec()
+    order = -1 if known.colours == "bgr" else 1
+    fit = "crop" if known.answer in (CLASS, LABELS, "embedding") or known.resize else "stretch"
+    values = msgspec.structs.asdict(usual) | {"fit": fit, "mean": usual.mean[::order], "std": usual.std[::order]}
+    return [Source(ASSUMED, family), Source(ASSUMED, Settings(**values))]
+
+
+def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:
+    """The preprocessing of complete settings, for a network with this input.  Raises InvalidConfig."""
+    values = {name: getattr(settings, name) for name in PICTURE_SETTINGS}
+    if own.dtype == "uint8":
+        values |= {"scale": 1.0, "mean": (0.0,), "std": (1.0,)}
+    if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
+        raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded picture; give arrays as data")
+    for name in ("mean", "std"):
+        values[name] = values[name][:1] if len(set(values[name])) == 1 else values[name]
+    try:
+        pictures = msgspec.convert(values, PictureSpec)
+    except msgspec.ValidationError as exc:
+        raise InvalidConfig(f"a setting of the pictures is invalid: {exc}; `drlctl models add --help` has the choices") from exc
+    pictures.check_channels(channels)
+    return pictures
+
+
+def _type(name: str, dtype: str, shape: Sequence[int]) -> TensorType:
+    try:
+        return msgspec.convert({"name": name, "dtype": dtype, "shape": shape}, TensorType)
+    except msgspec.ValidationError as exc:
+        raise InvalidDataset(f"the input {name!r} has the type {dtype}, which cannot be sent; use float32 or int64") from exc

@@ -1,0 +1,204 @@
+"""What the outputs of a user's network mean.  An output stays a plain tensor unless a setting, the graph or a convention says more.
+
+These are all assumptions:
+
+    a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is a picture
+    boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
+    logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, PROBABILITIES, TENSORS, Reading
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, unknown_name
+from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, yolo_cells
+from drlctl.runtime.inference.quality import KINDS
+from drlctl.runtime.models.added.settings import ASSUMED, OPTION, Settings, Source, merge
+
+GRAPH = "the graph"
+UNKNOWN = "not known"
+_NORMALISING = ("Softmax", "ZipMap")
+"""Last operators of a classifier that returns probabilities.  A ZipMap can also have other scores, which their sum shows."""
+_EMBEDDINGS = ("embed", "feature", "hidden", "pool")
+"""Parts of the names that networks give to embeddings.  Their shapes are those of logits."""
+_SUM_TOLERANCE = 0.01
+
+
+class Sighting(NamedTuple):
+    """What is known of a network's outputs before their meaning is."""
+
+    outputs: Mapping[str, np.ndarray]
+    """For one example."""
+    last_operators: Mapping[str, str]
+    """Name of an output -> the last operator that changes its values.  Empty for a PyTorch module."""
+    size: Size | None
+    """Of its pictures; None if its input is something else."""
+    has_labels: bool
+    """Whether the data have labels."""
+
+
+def find_meaning(given: Source, published: Sequence[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+    """The settings for the outputs by precedence, with those of the graph and the assumed ones, and how the outputs are read.
+
+    `given`: the user's options.  Raises InvalidInput if the outputs cannot have this meaning.
+    """
+    known, _ = merge([given, *published])
+    kind = _kind(given.settings, known, seen)
+    answer = kind.settings.answer or known.answer
+    if answer not in KINDS:
+        raise InvalidConfig(unknown_name("kind of answer", str(answer), sorted(KINDS)))
+    sources = [given, kind, *published]
+    if answer in (CLASS, LABELS):
+        return _with_scores(sources, seen)
+    if answer == BOXES:
+        return _with_boxes(sources, seen)
+    names = known.output.split(",") if known.output else list(seen.outputs)
+    reading = Reading(outputs=tuple(_index(name, seen) for name in names))
+    KINDS[str(answer)].summarise([seen.outputs[name] for name in names])
+    return sources, reading
+
+
+def _kind(given: Settings, known: Settings, seen: Sighting) -> Source:
+    """The kind of the answer; nothing if a source says it."""
+    if given.boxes and not given.answer:
+        return Source(OPTION, Settings(answer=BOXES))
+    if seen.has_labels:
+        if given.answer not in (None, CLASS):
+            raise InvalidConfig(f"--data has one class for each example, but the answer is {given.answer}; give the data with --unlabelled")
+        return Source("the labels of --data", Settings() if known.answer == CLASS else Settings(answer=CLASS))
+    if known.answer:
+        return Source(ASSUMED, Settings())
+    if seen.size and _named_layout(seen):
+        return Source(ASSUMED, Settings(answer=BOXES))
+    name = _scores_name(known, seen)
+    if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
+        return Source(UNKNOWN, Settings(answer=TENSORS))
+    last = seen.last_operators.get(name, "")
+    if last in _NORMALISING or last.endswith("Classifier"):
+        return Source(GRAPH, Settings(answer=CLASS))
+    if last == "Sigmoid":
+        return Source(ASSUMED, Settings(answer=LABELS)) if known.classes else Source(UNKNOWN, Settings(answer=TENSORS))
+    is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
+    if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
+        return Source(ASSUMED, Settings(answer=CLASS))
+    return Source(UNKNOWN, Settings(answer=TENSORS))
+
+
+# ----------------------------------------------------------------
+# Classes and labels
+
+
+def _scores_name(known: Settings, seen: Sighting) -> str | None:
+    """The output that is named, or else the only one that can have a score for each class."""
+    names = [known.output] if known.output else list(seen.outputs)
+    least = 1 if known.answer == LABELS else 2
+    fitting = [name for name in names if _is_row(list(seen.outputs.values())[_index(name, seen)], least)]
+    return fitting[0] if len(fitting) == 1 else None
+
+
+def _is_row(tensor: np.ndarray, least: int) -> bool:
+    """Whether a tensor has floats [1, C], [C] or [1, C, 1, 1] with C >= `least`."""
+    return tensor.dtype.kind == "f" and tensor.size >= least and tensor.shape in {(tensor.size,), (1, tensor.size), (1, tensor.size, 1, 1)}
+
+
+def _with_scores(sources: list[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+    known, _ = merge(sources)
+    name = _scores_name(known, seen)
+    if name is None:
+        raise InvalidModel(
+            f"a classifier must return one tensor of logits or probabilities [1, C], got {_shapes(seen)}; name it with --output, or give"
+            " --exits if they are exits; for another kind of network, give --answer tensors and data without labels"
+        )
+    scores = seen.outputs[name]
+    if known.classes and len(known.classes) != scores.size:
+        raise InvalidModel(f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes")
+    if seen.last_operators.get(name) in ("Softmax", "Sigmoid"):
+        sources = [sources[0], Source(GRAPH, Settings(scores=PROBABILITIES)), *sources[1:]]
+    elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
+        sources = [sources[0], Source("their sum of 1", Settings(scores=PROBABILITIES)), *sources[1:]]
+    sources = [*sources, Source(GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED, Settings(scores=LOGITS))]
+    return sources, _reading(merge(sources)[0], [_index(name, seen)])
+
+
+# ----------------------------------------------------------------
+# Boxes
+
+
+def _with_boxes(sources: list[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+    if seen.size is None:
+        raise InvalidModel("boxes need a network for pictures; give pictures as data, or --answer tensors")
+    known, _ = merge(sources)
+    name = known.boxes or _named_layout(seen) or _shaped_layout(seen, seen.size)
+    if name not in LAYOUTS:
+        layouts = "; ".join(f"{name}: {layout.shapes}" for name, layout in LAYOUTS.items())
+        raise InvalidModel(f"name the layout of a detector's answer with --boxes, got {name!r} and {_shapes(seen)}. Layouts are {layouts}")
+    layout, default = LAYOUTS[name], Reading()
+    overlap = default.max_overlap if layout.has_duplicates else 1.0
+    sources = [*sources, Source(ASSUMED, Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap))]
+    names = known.output.split(",") if known.output else _layout_outputs(name, seen)
+    reading = _reading(merge(sources)[0], [_index(each, seen) for each in names])
+    find_objects(list(seen.outputs.values()), reading, seen.size)
+    if known.classes and layout.classes:
+        axis, others = layout.classes
+        count = seen.outputs[names[0]].shape[axis] - others
+        if count != len(known.classes):
+            raise InvalidModel(f"the detector has {count} classes in {layout.shapes}; got names of {len(known.classes)}")
+    return sources, reading
+
+
+def _layout_outputs(name: str, seen: Sighting) -> list[str]:
+    """Names of the outputs that a layout reads."""
+    layout = LAYOUTS[name]
+    found = [next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs]
+    if not all(found):
+        raise InvalidModel(f"the layout {name} has {layout.shapes}, got {_shapes(seen)}; name these outputs in this order: --output A,B")
+    return found or list(seen.outputs)[:1]
+
+
+def _named_layout(seen: Sighting) -> str | None:
+    """The layout whose names the outputs have."""
+    if seen.outputs.keys() == {"scores", "boxes"} and seen.last_operators.get("scores") == "Softmax":
+        return "ssd"
+    if seen.outputs.keys() >= {"detection_boxes", "detection_classes", "detection_scores"}:
+        return "tensorflow"
+    return "torchvision" if seen.outputs.keys() == {"boxes", "labels", "scores"} and seen.outputs["boxes"].ndim == 2 else None
+
+
+def _shaped_layout(seen: Sighting, size: Size) -> str | None:
+    """The only layout with the shape of the only output.  [1, N, 5 + K] with a candidate for each cell may be decoded or not."""
+    first, *others = seen.outputs.values()
+    if others or first.ndim < 2:
+        return None
+    rows, columns = first.shape[-2:]
+    cells = len(yolo_cells(size))
+    fitting = {"yolov8": columns == cells, "yolov5": rows == 3 * cells, "rows": columns == 6 and rows not in (cells, 3 * cells)}
+    names = [name for name, fits in fitting.items() if fits]
+    return names[0] if len(names) == 1 else None
+
+
+# ----------------------------------------------------------------
+
+
+def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
+    names = ("boxes", "min_confidence", "max_overlap") if settings.answer == BOXES else ("scores",)
+    try:
+        return msgspec.convert({"outputs": outputs} | {name: getattr(settings, name) for name in names}, Reading)
+    except msgspec.ValidationError as exc:
+        raise InvalidConfig(f"a setting of the outputs is invalid: {exc}; `drlctl models add --help` has the choices") from exc
+
+
+def _index(name: str, seen: Sighting) -> int:
+    """Raises InvalidInput for an output that does not exist."""
+    if name not in seen.outputs:
+        raise InvalidInput(unknown_name("output", name, list(seen.outputs)))
+    return list(seen.outputs).index(name)
+
+
+def _shapes(seen: Sighting) -> str:
+    return ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in seen.outputs.items())

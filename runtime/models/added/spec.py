@@ -1,0 +1,310 @@
+"""The specification of a user's trained network, from the options, from what its maker has published, and from one run.
+
+Needs the `train` extra.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import onnx
+from msgspec.structs import replace
+from torch import nn
+
+from drlctl.runtime.artifacts.examples import draw_examples
+from drlctl.runtime.artifacts.reading import CLASS, Reading
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
+from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.models.added import hub, onnx_file
+from drlctl.runtime.models.added.inputs import (
+    PICTURE_SETTINGS,
+    PICTURE_SIDE,
+    assumed_pictures,
+    can_take_pictures,
+    module_inputs,
+    picture_spec,
+    pixels_input,
+    typical_inputs,
+)
+from drlctl.runtime.models.added.meaning import GRAPH, Sighting, find_meaning
+from drlctl.runtime.models.added.published import config_folder, published_settings
+from drlctl.runtime.models.added.settings import ASSUMED, OPTION, Settings, Source, merge
+from drlctl.runtime.models.custom_spec import SMALL_BATCH, hash_source
+from drlctl.runtime.models.datasets import check_exists, detect
+from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.datasets.folder import list_pictures
+from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds, read_rate_hz
+from drlctl.runtime.models.factories import call_factory
+from drlctl.runtime.models.fingerprints import hash_factory
+from drlctl.runtime.models.imported_files import import_example, import_graph, import_weights
+from drlctl.runtime.models.trained_network import own_network
+from drlctl.runtime.models.untouched import in_onnx_runtime, in_pytorch
+from drlctl.runtime.models.variant_names import AddOptions, default_name
+from drlctl.runtime.models.zoo import PICTURES, ZOO, ModelSpec
+from drlctl.runtime.pictures import PictureSpec, find_pictures
+from drlctl.runtime.transport.codecs.payload import check_fits
+from drlctl.runtime.transport.codecs.raw import spec_of
+
+FINE_TUNING_RATE = 1e-3
+"""Peak learning rate for a network that is trained already."""
+HUB_FACTORY = f"{hub.__name__}:network"
+_CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+_MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
+
+
+class _Network(NamedTuple):
+    """A user's network: an ONNX model, or a factory."""
+
+    name: str
+    published: list[Source]
+    model: onnx.ModelProto | None = None
+    factory: str = ""
+    arguments: dict[str, Any] | None = None
+
+
+class _Data(NamedTuple):
+    """A user's examples.  At most one of the last three is set."""
+
+    source: str
+    arrays: Arrays | None
+    sounds: list[Path]
+    has_pictures: bool
+
+
+def add_spec(target: str, options: AddOptions) -> ModelSpec:
+    """The specification of a trained network: an ONNX file, `package.module:factory`, or `hf://OWNER/NAME`.
+
+    Files of weights, graphs and examples are copied.
+    Raises InvalidModel for the network, InvalidDataset for the data, InvalidConfig for the options, and like `hub.fetch`.
+    """
+    if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
+        raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
+    network = _find_network(target, options)
+    if target in ZOO and not options.shape:
+        options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
+    data = _find_data(options, network)
+    if options.epochs and not (options.data and data.has_pictures):
+        raise InvalidConfig("--epochs needs labelled pictures; give them with --data")
+    spec, sources, example = _with_inputs(_plain_spec(target, network, options), network, data, options)
+    spec, sources = _with_meaning(spec, network, data, options, sources, example)
+    settings, origins = merge(sources)
+    if spec.pictures is not None:
+        channels = spec.input.shape[1]
+        settings, origins = merge([*sources, *assumed_pictures(settings, channels)])
+        spec = replace(spec, pictures=picture_spec(settings, spec.own_inputs[0], channels))
+    spec = replace(spec, answer=settings.answer or "", classes=settings.classes or (), origins=origins)
+    return spec if options.variants else _with_default_variants(spec, network)
+
+
+def _find_network(target: str, options: AddOptions) -> _Network:
+    name, path, folder = Path(target).stem, Path(target), None
+    if target.startswith(hub.SCHEME):
+        name, folder, file = hub.fetch(target)
+        if file is None:
+            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments={"folder": str(folder)})
+        path = file
+    if path.is_file():
+        if options.weights:
+            raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
+        model = onnx_file.read_graph(path)
+        published = published_settings(folder or config_folder(path), {entry.key: entry.value for entry in model.metadata_props})
+        labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
+        return _Network(path.name if name in ZOO else name, [labels, *published], model=model)
+    if target in ZOO:
+        name = default_name(target, options.data or options.unlabelled or "added")
+        return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
+    module, _, name = target.rpartition(":")
+    if not module:
+        raise InvalidConfig(
+            f"there is no ONNX file {target!r}; give the path of one, {hub.SCHEME}OWNER/NAME, package.module:factory, or one of"
+            f" {', '.join(ZOO)}"
+        )
+    return _Network(f"{module}.{name}" if name in ZOO else name, [], factory=target)
+
+
+def _find_data(options: AddOptions, network: _Network) -> _Data:
+    source = options.example or options.data or options.unlabelled
+    if options.example or is_array_file(source):
+        names = [value.name for value in onnx_file.inputs_of(network.model)] if network.model is not None else []
+        return _Data(source, read_arrays(Path(source), names), [], has_pictures=False)
+    if source and source not in BUILT_IN:
+        check_exists(Path(source))
+    sounds = find_all_sounds(Path(source)) if source else []
+    return _Data(source, None, sounds, has_pictures=bool(source) and not sounds)
+
+
+def _plain_spec(target: str, network: _Network, options: AddOptions) -> ModelSpec:
+    """The specification without its inputs and the meaning of its outputs."""
+    source = options.data or options.unlabelled
+    return ModelSpec(
+        name=options.name or network.name,
+        factory=network.factory,
+        arguments=network.arguments or {},
+        weights=str(import_weights(Path(options.weights))) if options.weights else "",
+        graph=str(import_graph(network.model)) if network.model is not None else "",
+        input=spec_of(np.empty(0)),
+        variants=options.variants or ("fp32",),
+        dataset=source if source in BUILT_IN or not source else str(Path(source).resolve()),
+        labels="network" if options.unlabelled else "data",
+        has_exits=options.has_exits,
+        data_sha256=hash_source(source),
+        code_sha256=hash_factory(target) if target == network.factory else "",
+        fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
+    )
+
+
+# ----------------------------------------------------------------
+# Inputs
+
+
+def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: AddOptions) -> tuple[ModelSpec, list[Source], list[np.ndarray]]:
+    """The specification with its inputs, the settings that they add, and the tensors of one request."""
+    known, _ = merge([Source(OPTION, options.settings), *network.published])
+    wants_pictures = data.has_pictures or _says(options.settings, (*PICTURE_SETTINGS, "boxes"))
+    if wants_pictures and (data.arrays or data.sounds):
+        raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
+    may_take_pictures = wants_pictures or (not data.source and _says(known, PICTURE_SETTINGS))
+    types = _own_inputs(network, data, options, (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None)
+    sources, example = [], None
+    if data.arrays is not None:
+        example = [np.asarray(column[0]) for column in by_example(data.arrays, types, data.source)]
+        inputs = [spec_of(tensor) for tensor in example]
+        spec = replace(spec, example=str(import_example(Path(data.source), [own.name for own in types])) if options.example else "")
+    elif wants_pictures or (may_take_pictures and can_take_pictures(types)):
+        pixels, is_fixed = pixels_input(types, options, known.size)
+        inputs = [pixels]
+        spec = replace(spec, pictures=PictureSpec(), scale_pixels=True)
+        if options.shape or (is_fixed and network.model is not None) or not known.size:
+            origin = OPTION if options.shape else GRAPH if is_fixed and network.model is not None else ASSUMED
+            sources.append(Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3]))))
+    elif data.sounds or known.sampling_rate_hz:
+        rate_hz = known.sampling_rate_hz or read_rate_hz(data.sounds[0])
+        inputs = typical_inputs(types, options, rate_hz)
+        if [each.dtype for each in inputs] != ["float32"]:
+            raise InvalidConfig(f"a network for sounds must have one input of float32, got {', '.join(each.dtype for each in inputs)}")
+        spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
+    else:
+        inputs = typical_inputs(types, options)
+    first, *further = inputs
+    is_named = network.model is not None or (data.arrays is not None and bool(further))
+    spec = replace(
+        spec,
+        input=first,
+        input_name=types[0].name if is_named else "",
+        further_inputs={own.name: each for own, each in zip(types[1:], further, strict=True)},
+        own_inputs=tuple(types),
+    )
+    return spec, sources, example or draw_examples(first, 1, np.random.default_rng(0), further).inputs(0)
+
+
+def _own_inputs(network: _Network, data: _Data, options: AddOptions, picture: tuple[int, int] | None) -> list[TensorType]:
+    if network.model is not None:
+        return [onnx_file.tensor_type(value) for value in onnx_file.inputs_of(network.model)]
+    arrays = data.arrays.inputs if data.arrays is not None else {}
+    if len(arrays) > 1:
+        arguments = list(inspect.signature(call_factory(network.factory, network.arguments or {}).forward).parameters)
+        if unknown := [name for name in arrays if name not in arguments]:
+            raise InvalidDataset(
+                f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
+            )
+        arrays = {name: arrays[name] for name in arguments if name in arrays}
+    return module_inputs(arrays, options, picture)
+
+
+def _says(settings: Settings, names: Sequence[str]) -> bool:
+    return any(getattr(settings, name) is not None for name in names)
+
+
+# ----------------------------------------------------------------
+# Outputs
+
+
+def _with_meaning(
+    spec: ModelSpec, network: _Network, data: _Data, options: AddOptions, of_inputs: list[Source], example: list[np.ndarray]
+) -> tuple[ModelSpec, list[Source]]:
+    """The specification with its outputs and how they are read, and all settings by precedence."""
+    types, seen = _sight(spec, network, example)
+    given = Source(OPTION, options.settings)
+    in_file = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
+    warnings: tuple[str, ...] = ()
+    try:
+        sources, reading = find_meaning(given, [in_file, *network.published], seen)
+    except InvalidInput as exc:
+        described = [source.origin for source in network.published if _says(source.settings, _MEANING)]
+        if not described:
+            raise
+        others = [Source(origin, replace(settings, **dict.fromkeys(_MEANING))) for origin, settings in network.published]
+        sources, reading = find_meaning(given, [in_file, *others], seen)
+        warnings = (f"what {described[0]} says about the outputs is not used, because {exc}",)
+    sources = [*of_inputs, *_classes_of_folders(spec, data, sources, seen, reading), *sources]
+    if spec.has_exits and merge(sources)[0].answer != CLASS:
+        raise InvalidModel("exits must return classes; give --answer class, or leave out --exits")
+    return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
+
+
+def _sight(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], Sighting]:
+    """The types of the network's outputs, and what one run shows.  Of exits, only the last one counts."""
+    inputs = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert(example)
+    if network.model is None:
+        outputs, last = in_pytorch(own_network(spec))(inputs), {}
+        types = tuple(TensorType(name=name, dtype=spec_of(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
+    else:
+        types = tuple(map(onnx_file.tensor_type, onnx_file.without_maps(network.model).graph.output))
+        outputs = in_onnx_runtime(network.model)(inputs)
+        last = onnx_file.last_operators(network.model)
+    for tensors in (example, list(outputs.values())):
+        check_fits(tensors)
+    if spec.has_exits:
+        kinds = {(tensor.shape, last.get(name) == "Softmax") for name, tensor in outputs.items()}
+        if len(outputs) < 2 or len(kinds) > 1:
+            shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
+            raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
+        outputs = dict([outputs.popitem()])
+    size = (spec.input.shape[2], spec.input.shape[3]) if spec.pictures is not None else None
+    return types, Sighting(outputs, last, size, spec.has_labels)
+
+
+def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: Sighting, reading: Reading) -> list[Source]:
+    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names that they have.
+
+    Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
+    """
+    is_folder = spec.has_labels and data.source not in BUILT_IN and data.arrays is None
+    if not is_folder or not (data.sounds or detect(Path(data.source)) == "folder"):
+        return []
+    folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
+    known, origins = merge(sources)
+    count = list(seen.outputs.values())[reading.outputs[0]].size
+    if all(name.isdecimal() and int(name) < count for name in folders):
+        return [] if known.classes else [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
+    if known.classes and (origins["classes"] == OPTION or len(folders) != count or not set(folders).isdisjoint(known.classes)):
+        return []
+    if len(folders) != count:
+        raise InvalidModel(
+            f"the network has {count} outputs, but {data.source} has {len(folders)} classes; name the outputs with --classes, use the data"
+            " without labels (--unlabelled), or train a new last layer with `drlctl models build`"
+        )
+    return [Source(ASSUMED, Settings(classes=folders))]
+
+
+def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
+    """The specification with an int8 variant if that is likely to pay, or else with a note why it has none."""
+    if network.model is None:
+        modules = call_factory(network.factory, network.arguments or {}).modules()
+        num_convolutions = sum(isinstance(module, _CONVOLUTIONS) for module in modules)
+    elif precision := onnx_file.precision(network.model):
+        return replace(spec, notes=(f"no int8 variant, because the file is {precision} already; the variant fp32 is the file as it is",))
+    else:
+        num_convolutions = sum(node.op_type == "Conv" for node in network.model.graph.node)
+    if not spec.dataset:
+        return replace(spec, notes=("no int8 variant, because there are no data to calibrate it",))
+    if num_convolutions < 2:
+        return replace(spec, notes=("no int8 variant, because it has fewer than 2 convolutions; --variants fp32,int8 tries all the same",))
+    return replace(spec, variants=("fp32", "int8"))

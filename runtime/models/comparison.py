@@ -1,0 +1,103 @@
+"""The comparison of what nodes run, at every cut, with the untouched model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from drlctl.runtime.inference.engine import Engine
+
+TOLERANCE = 1e-3
+"""Largest relative difference of a faithful output.  Sums of float32 in another order differ by about 1e-6 to 1e-4."""
+HALF_TOLERANCE = 5e-2
+"""The same for float16, which has three digits.  ONNX Runtime computes in float32 between the operators, but not across a cut."""
+UNCUT = 0
+"""Stands for the whole model on one node, in place of the number of a cut."""
+
+Tensors = Sequence[np.ndarray]
+
+
+class Case(NamedTuple):
+    """The tensors of a request, and the untouched model's answer."""
+
+    inputs: Tensors
+    outputs: Tensors
+    """One answer; or one tensor for each exit, if the untouched model has exits."""
+
+    def by_exit(self, num_exits: int) -> dict[int, Tensors]:
+        """Exit -> its outputs.  Exits that were added to the graph have none."""
+        if 1 < num_exits == len(self.outputs):
+            return {exit: [tensor] for exit, tensor in enumerate(self.outputs)}
+        return {num_exits - 1: self.outputs}
+
+
+class Difference(NamedTuple):
+    """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
+
+    relative: float = 0.0
+    """Divided by the expected magnitude plus the mean magnitude of its tensor.  Infinite if integers differ."""
+    absolute: float = 0.0
+    error: str = ""
+    """Why there is no answer."""
+
+
+def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Difference]:
+    """Cut, or UNCUT -> the largest difference of the answers that pass it.  The first case also passes every pair of cuts."""
+    found: dict[int, list[Difference]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
+    for number, case in enumerate(cases):
+        for exit, expected in case.by_exit(len(engine.manifest.exit_ends)).items():
+            for cut, difference in _routes(engine, variant, case.inputs, exit, expected, with_pairs=number == 0):
+                found[cut].append(difference)
+    return {cut: largest(differences) for cut, differences in found.items()}
+
+
+def largest(differences: Sequence[Difference]) -> Difference:
+    """The largest relative and absolute difference, and an error if there is one."""
+    return Difference(*map(max, zip(Difference(), *differences, strict=True)))
+
+
+def difference_of(found: Tensors, expected: Tensors) -> Difference:
+    """The largest differences between two answers.  NaN and infinity must be at the same places."""
+    if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
+        return Difference(math.inf, math.inf)
+    return largest([_difference(one, other) for one, other in zip(found, expected, strict=True)])
+
+
+def _difference(found: np.ndarray, expected: np.ndarray) -> Difference:
+    if np.array_equal(found, expected, equal_nan=found.dtype.kind == "f"):
+        return Difference()
+    finite = np.isfinite(expected)
+    if not (np.isfinite(found[finite]).all() and np.array_equal(found[~finite], expected[~finite], equal_nan=True)):
+        return Difference(math.inf, math.inf, "NaN or infinity is at other places")
+    values = expected[finite].astype(np.float64)
+    errors = np.abs(found[finite] - values)
+    scales = np.abs(values) + np.abs(values).mean() + np.finfo(np.float32).eps
+    return Difference(float((errors / scales).max()) if found.dtype.kind == "f" else math.inf, float(errors.max()))
+
+
+def _routes(
+    engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
+) -> Iterator[tuple[int, Difference]]:
+    """The last cut of each way to an exit, and the difference of its answer.  A pair is left out if its first cut alone does harm."""
+    end = engine.manifest.exit_ends[exit]
+
+    def through(*cuts: int) -> Difference:
+        tensors, start = inputs, 0
+        try:
+            for cut in cuts:
+                tensors = engine.run(variant, start, cut, None, tensors)
+                start = cut
+            return difference_of(engine.run(variant, start, end, exit, tensors), expected)
+        except Exception as exc:  # noqa: BLE001  # ONNX Runtime's exceptions have no common base
+            return Difference(math.inf, math.inf, str(exc))
+
+    uncut = through()
+    yield UNCUT, uncut
+    alone = {cut: through(cut) for cut in range(1, end + 1)}
+    yield from alone.items()
+    for second in range(2, end) if with_pairs else ():
+        harmless = [first for first in range(1, second) if alone[first].relative <= uncut.relative + TOLERANCE]
+        yield from ((second, through(first, second)) for first in harmless)
