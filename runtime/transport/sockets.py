@@ -51,6 +51,8 @@ PART_BYTES = 1024 * 1024
 
 libzmq counts only complete parts as signs of life, so a frame that takes longer than HEARTBEAT_TIMEOUT_MS would never arrive.
 In parts of this size it arrives on links of 0.9 Mbit/s or more."""
+CURVE_BYTES = 33
+"""Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them. Source: RFC 26 of ZeroMQ, MESSAGE."""
 MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
 """More than the largest message has. The rest of a longer one is thrown away, which takes a microsecond for each part."""
 COPY_BELOW_BYTES = 65536
@@ -423,7 +425,7 @@ def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[by
         raise InvalidConfig(f"cannot open another socket: {exc}; allow more open files with `ulimit -n`") from exc
     sock.setsockopt(zmq.SNDHWM, HIGH_WATER_MESSAGES)
     sock.setsockopt(zmq.RCVHWM, HIGH_WATER_MESSAGES)
-    sock.setsockopt(zmq.MAXMSGSIZE, PART_BYTES)
+    sock.setsockopt(zmq.MAXMSGSIZE, PART_BYTES + CURVE_BYTES)
     sock.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
     sock.setsockopt(zmq.LINGER, LINGER_MS)
     sock.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)

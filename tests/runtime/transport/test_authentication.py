@@ -11,7 +11,8 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import split_address, with_key
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.runtime.transport.sockets import CURVE_BYTES, PART_BYTES, Context, Dealer, Poller, Router
 from tests.runtime.live_helpers import wait_until
 
 SHORT_S = 0.3
@@ -71,6 +72,19 @@ def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, mon
     monkeypatch.setenv("DRLCTL_KEYS", str(folders["friend"]))
     with connected(None, router.address) as by_default:
         assert arrives(by_default, router, 5.0)
+
+
+@pytest.mark.parametrize("size", [PART_BYTES - CURVE_BYTES, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, MAX_TENSOR_BYTES])
+def test_large_frames_arrive_in_both_directions(folders: dict[str, Path], router: Router, size: int) -> None:
+    """Encryption makes each part longer than it is."""
+    frames = [b"header", b"x" * size]
+    with connected(folders["friend"], router.address) as friend:
+        wait_until(lambda: friend.send(frames), "the connection")
+        assert Poller([router]).wait(30.0)
+        peer, received = router.recv()
+        assert router.send(peer, received)
+        assert Poller([friend]).wait(30.0)
+        assert list(map(bytes, friend.recv())) == frames
 
 
 def test_revocation_ends_connections(folders: dict[str, Path], router: Router) -> None:
