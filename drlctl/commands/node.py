@@ -137,7 +137,7 @@ def command(
         if tier is not TierName.device:
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
-    pages = _pages(http, certificate, keys, insecure) if http else None
+    pages = _pages(http, listen, certificate, keys, insecure) if http else None
     config = node_config(
         load_scenario(scenario, allow_network or ()),
         tier.value,
@@ -169,11 +169,11 @@ def command(
         raise typer.Exit(serve(config, pages, sender.add))
 
 
-def _pages(http: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:
+def _pages(http: str, listen: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:
     from drlctl.runtime.transport.sockets import find_keys
     from drlctl.serving.http_status import PagesConfig
 
-    keys = find_keys(keys, insecure, f"http://{http}")
+    keys = find_keys(keys, insecure, listen, f"http://{http}")
     return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
 
 

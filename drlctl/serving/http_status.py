@@ -8,12 +8,14 @@ from __future__ import annotations
 import base64
 import contextlib
 import hmac
+import ipaddress
 import logging
 import socket
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Protocol
+from urllib.parse import urlsplit
 
 import msgspec
 import uvicorn
@@ -91,11 +93,12 @@ class HttpStatus:
         """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
 
         `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but /livez and /readyz; empty for none.
+        Without a token, these pages answer only requests that name this host.
         `certificate`: PEM file with a certificate and its private key, for HTTPS.
         """
         host, port = parse_host_port(address)
         config = uvicorn.Config(
-            _pages(health, token, more or {}),
+            _pages(health, token, host, more or {}),
             ssl_certfile=certificate,
             loop="asyncio",
             http="h11",
@@ -157,7 +160,8 @@ class _Listener(socket.socket):
         return accepted
 
 
-def _pages(health: Health, token: str, more: Routes) -> Starlette:
+def _pages(health: Health, token: str, host: str, more: Routes) -> Starlette:
+    own_names = {"localhost", host.lower(), socket.gethostname().lower()}
     public: Routes = {
         "/livez": lambda _: _health(health.live(), "the main loop hangs"),
         "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
@@ -170,15 +174,31 @@ def _pages(health: Health, token: str, more: Routes) -> Starlette:
     }
 
     async def answer(request: Request) -> Response:
-        path = request.url.path
+        path = request.scope["path"]  # `request.url` depends on the header Host
         if path not in pages:
             return PlainTextResponse(f"pages: {', '.join(pages)}\n", 404)
         if token and path not in public and not hmac.compare_digest(_given_token(request), token.encode()):
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if path in more else "Bearer"}
             return PlainTextResponse("this page needs the token in http.token in the folder of `drlctl keys`\n", 401, headers)
+        if not token and path not in public and not _names_this_host(request, own_names):
+            return PlainTextResponse("without keys, use an IP address, localhost, this host's name or the name in --http\n", 421)
         return pages[path](request)
 
     return Starlette(routes=[Route("/{path:path}", answer)])
+
+
+def _names_this_host(request: Request, own_names: set[str]) -> bool:
+    """Whether the header Host has an IP address or one of the names.
+
+    Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the answer (DNS rebinding).
+    """
+    try:
+        name = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
+        if name not in own_names:
+            ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
 
 
 def _given_token(request: Request) -> bytes:

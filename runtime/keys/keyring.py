@@ -148,11 +148,15 @@ def make_keys(folder: Path) -> None:
 
 
 def read_token(folder: Path) -> str:
-    """The password of the controller's status pages. Raises InvalidConfig."""
+    """The password of the status pages, which is never empty. Raises InvalidConfig."""
+    path = folder / "http.token"
     try:
-        return (folder / "http.token").read_text(encoding="ascii").strip()
+        token = path.read_text(encoding="ascii").strip()
     except (OSError, ValueError) as exc:
-        raise InvalidConfig(f"no token in {folder / 'http.token'}: {exc}") from exc
+        raise InvalidConfig(f"no token in {path}: {exc}") from exc
+    if not token:
+        raise InvalidConfig(f"{path} is empty, expected the password of the status pages: `openssl rand -hex 24 > {path}` writes one")
+    return token
 
 
 def read_allowed(folder: Path) -> tuple[Holder, ...]:

@@ -16,10 +16,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from drlctl.commands.node import _pages
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.keys.keyring import make_keys
 from drlctl.serving import http_status
 from drlctl.serving.daemon import DaemonConfig
-from drlctl.serving.http_status import HttpStatus
+from drlctl.serving.http_status import HttpStatus, PagesConfig
 
 TOKEN = "a-token"
 LIMIT_S = 30.0
@@ -47,9 +49,11 @@ def serving(token: str = "", certificate: Path | None = None) -> Iterator[HttpSt
         yield pages
 
 
-def code_of(url: str, token: str = "", context: ssl.SSLContext | None = None) -> int:
-    """The status code of a page."""
+def code_of(url: str, token: str = "", context: ssl.SSLContext | None = None, host: str = "") -> int:
+    """The status code of a page.  `host`: the header Host, by default that of the URL."""
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
+    if host:
+        request.add_header("Host", host)
     try:
         with urllib.request.urlopen(request, timeout=LIMIT_S, context=context) as response:
             return int(response.status)
@@ -65,6 +69,34 @@ def test_the_token_protects_what_the_pages_tell() -> None:
             path: [code_of(pages.address + path, token) for token in ("", "wrong", TOKEN)] for path in ("/livez", "/metrics", "/status")
         }
     assert codes == {"/livez": [200, 200, 200], "/metrics": [401, 401, 200], "/status": [401, 401, 200]}
+
+
+@pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", None])
+def test_keys_without_a_usable_token_open_no_page(tmp_path: Path, content: bytes | None) -> None:
+    """The file is empty, blank, damaged or missing."""
+    if content is not None:
+        (tmp_path / "http.token").write_bytes(content)
+    with pytest.raises(InvalidConfig, match=r"http\.token"):
+        PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())
+
+
+def test_local_pages_of_a_node_with_default_keys_need_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node has keys because other hosts can reach it."""
+    make_keys(tmp_path)
+    monkeypatch.setenv("DRLCTL_KEYS", str(tmp_path))
+    assert _pages("127.0.0.1:0", "tcp://0.0.0.0:7000", None, None, False).keys == tmp_path
+
+
+def test_pages_without_a_token_refuse_foreign_host_names() -> None:
+    """A stranger's name may resolve to this host.  Health checks, and pages with a token, answer under every name."""
+    own = ("localhost:80", "LOCALHOST", "127.0.0.1:80", "[::1]:80", "192.0.2.1", socket.gethostname())
+    foreign = ("stranger.example:80", "localhost.stranger.example", "127.0.0.1.stranger.example", "[", "x/livez?")
+    with serving() as pages:
+        assert {code_of(pages.address + "/status", host=host) for host in own} == {200}
+        assert {code_of(pages.address + "/status", host=host) for host in foreign} == {421}
+        assert code_of(pages.address + "/readyz", host="edge.example") == 200
+    with serving(TOKEN) as pages:
+        assert code_of(pages.address + "/metrics", TOKEN, host="edge.example") == 200
 
 
 @pytest.fixture
