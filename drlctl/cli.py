@@ -123,6 +123,9 @@ def options(
     ] = None,
 ) -> None:
     """Options of drlctl itself."""
+    from drlctl.runtime.host.logs import guard_plain_warnings
+
+    guard_plain_warnings()
     if allow:
         from drlctl.runtime.training.access import ALLOW_VARIABLE, allowed_names
 

@@ -24,6 +24,7 @@ from drlctl.experiments.table import comparison_grid
 from drlctl.experiments.terminal import Grid
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import TIERS
+from drlctl.runtime.text import printable
 
 PLACES: dict[str, tuple[str, ...]] = {
     "cost_ci95": ("low", "high"),
@@ -48,7 +49,7 @@ def write_tables(folder: Path, records: Sequence[Record], summary: Summary) -> N
 
 def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Nested data with a line for each row.  What a row lacks is empty, and what all rows lack has no column."""
-    flat = [dict(_flat(row)) for row in rows]
+    flat = [{_cell(name): _cell(value) for name, value in _flat(row)} for row in rows]
     columns = dict.fromkeys(name for row in flat for name in row)
     text = io.StringIO()
     writer = csv.DictWriter(text, columns, lineterminator="\n")
@@ -77,5 +78,14 @@ def _flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         yield path, value
 
 
+def _cell(value: Any) -> Any:
+    """A value of a CSV file.  Text that a spreadsheet would run as a formula gets an apostrophe in front."""
+    if not isinstance(value, str):
+        return value
+    text = printable(value)
+    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text
+
+
 def _escaped(text: str) -> str:
+    text = printable(text)
     return _MINUS.sub("$-$", _SPECIAL.sub(lambda found: f"\\{found[0]}", text.replace("\\", "/").replace("~", " ").replace("^", "")))

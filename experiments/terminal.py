@@ -1,4 +1,4 @@
-"""Text and tables for the terminal, as wide as the terminal is."""
+"""Text and tables for the terminal, as wide as the terminal is.  Control characters in the text are shown as escapes."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from collections.abc import Iterable, Sequence
 from typing import TextIO
 
 import msgspec
+
+from drlctl.runtime.text import printable
 
 GAP = 2
 """Blanks between two columns."""
@@ -34,6 +36,8 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     from rich.text import Text
 
     stream = file or sys.stdout
+    rows = tuple(tuple(map(printable, row)) for row in grid.rows)
+    grid = msgspec.structs.replace(grid, header=tuple(map(printable, grid.header)), rows=rows)
     width = Console(file=stream).width
     widths = _widths(grid, whole_titles=True)
     if not wide and _total(widths) > width:
@@ -60,11 +64,11 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     stream.flush()
 
 
-def print_lines(lines: Iterable[str], file: TextIO | None = None) -> None:
-    """Print lines of text.  On a terminal they are wrapped between words; elsewhere they stay whole, for grep."""
+def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool = False) -> None:
+    """Print lines of text.  On a terminal, or with `wrap`, they are wrapped between words; elsewhere they stay whole, for grep."""
     stream = file or sys.stdout
-    for line in lines:
-        stream.write((wrapped(line) if stream.isatty() else line) + "\n")
+    for line in map(printable, lines):
+        stream.write((wrapped(line) if wrap or stream.isatty() else line) + "\n")
     stream.flush()
 
 

@@ -61,12 +61,14 @@ def command(
     print_text(folder.replay.title)
     print_text(folder.replay.paper)
     for each in played:
-        print_text(f"\n{each.name}")
+        print_text()
+        print_text(each.name)
         print_grid(grid(each), wide=wide)
     print_text()
     for line in (line for each in played for line in verdicts(each)):
         print_text(line)
     if folder.replay.assumptions:
-        print_text("\nAssumptions:")
+        print_text()
+        print_text("Assumptions:")
     for line in folder.replay.assumptions:
         print_text(f"  {line}")

@@ -21,6 +21,7 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
+from drlctl.runtime.text import printable_block
 
 OK, FAILURE, USAGE = 0, 1, 2
 INTERNAL = SystemFailure.exit_code
@@ -66,18 +67,19 @@ def raise_on_sigterm() -> None:
 def report(exc: BaseException) -> int:
     """Print the error and its fix on stderr, and return the exit code.  DRLCTL_DEBUG=1 adds the traceback."""
     if os.environ.get("DRLCTL_DEBUG", "") not in ("", "0"):
-        traceback.print_exception(exc)
+        sys.stderr.write(printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n")
     if isinstance(exc, KeyboardInterrupt):
         return _print_error("interrupted", 128 + signal.SIGINT)
     if isinstance(exc, Terminated):
         return _print_error("ended by SIGTERM", 128 + signal.SIGTERM)
+    message = printable_block(str(exc))
     if isinstance(exc, DrlctlError):
         hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")
-        return _print_error(f"error: {exc}{hint}", exc.exit_code)
+        return _print_error(f"error: {message}{hint}", exc.exit_code)
     if isinstance(exc, OSError):
-        return _print_error(f"error: {exc}", FAILURE)
+        return _print_error(f"error: {message}", FAILURE)
     return _print_error(
-        f"error: a fault in drlctl: {type(exc).__name__}: {exc}\nfix: DRLCTL_DEBUG=1 prints the traceback; please report it", INTERNAL
+        f"error: a fault in drlctl: {type(exc).__name__}: {message}\nfix: DRLCTL_DEBUG=1 prints the traceback; please report it", INTERNAL
     )
 
 

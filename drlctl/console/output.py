@@ -13,6 +13,7 @@ import msgspec
 
 from drlctl.experiments.terminal import print_lines, wrapped
 from drlctl.runtime.files import encode_json
+from drlctl.runtime.text import printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -24,13 +25,14 @@ REFRESH_PERIOD_S = 0.2
 
 def print_json(value: object) -> None:
     """Print an indented JSON value on stdout: structs, dicts, lists and numbers; floats that are not finite become null."""
-    sys.stdout.write(encode_json(value).decode())
+    lines = encode_json(value).decode().split("\n")
+    sys.stdout.write("\n".join(map(printable, lines)))
     sys.stdout.flush()
 
 
 def print_line(value: object) -> None:
     """Print a JSON value on one line of stdout."""
-    sys.stdout.write(msgspec.json.encode(value).decode() + "\n")
+    sys.stdout.write(printable(msgspec.json.encode(value).decode()) + "\n")
     sys.stdout.flush()
 
 
@@ -41,6 +43,7 @@ def print_text(text: str = "") -> None:
 
 def note(text: str) -> None:
     """Print a line on stderr: wrapped on a terminal, with the time of day elsewhere."""
+    text = printable(text)
     line = wrapped(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
     sys.stderr.write(line + "\n")
     sys.stderr.flush()
@@ -68,7 +71,7 @@ class ProgressLine:
         """Show the current step and the share of the whole that is done, in [0, 1]."""
         since_s, changed = time.monotonic() - self._last_at_s, step != self._last_step
         if self._progress is not None:
-            self._progress.update(self._progress.task_ids[0], description=step, completed=share)
+            self._progress.update(self._progress.task_ids[0], description=printable(step), completed=share)
             if since_s < REFRESH_PERIOD_S:
                 return
             self._progress.refresh()

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
-from drlctl.experiments.terminal import Grid, print_grid, print_lines, wrapped
+from drlctl.experiments.terminal import Grid, print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, StatusReport
 from drlctl.system.status import Silent, SystemStatus
@@ -39,7 +39,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
 
 
 def _print_text(lines: Iterable[str], file: TextIO) -> None:
-    print_lines(map(wrapped, lines), file)
+    print_lines(lines, file, wrap=True)
 
 
 def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:

@@ -13,6 +13,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from drlctl.runtime.text import printable, printable_block
+
 FORMAT_VARIABLE = "DRLCTL_LOG"
 """Environment variable that selects the format: `json`, or text for any other value. Child processes inherit it."""
 STATE = logging.getLogger("drlctl.state")
@@ -28,6 +30,12 @@ def configure(*, verbose: bool = False) -> None:
     STATE.setLevel(logging.INFO)
 
 
+def guard_plain_warnings() -> None:
+    """Make warnings `printable` in a process that does not call `configure`."""
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(TextLines("%(message)s"))
+
+
 def log_state(text: str, details: Mapping[str, str | float], level: str = "info") -> None:
     """Log a change of state. `text` is the same for each change of its kind, and `details` say what is special about this one."""
     STATE.log(LEVELS[level], text, extra={"details": dict(details)})
@@ -36,13 +44,17 @@ def log_state(text: str, details: Mapping[str, str | float], level: str = "info"
 class TextLines(logging.Formatter):
     """Lines of text with the details as key=value."""
 
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+    def __init__(self, layout: str = "%(asctime)s %(levelname)s %(name)s: %(message)s") -> None:
+        super().__init__(layout)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """The line, and an indented traceback if the record has one."""
+        return printable_block(super().format(record))
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # the name is logging's
         """The line with its details."""
         details = "".join(f" {name}={_shown(value)}" for name, value in getattr(record, "details", {}).items())
-        return super().formatMessage(record) + details
+        return printable(super().formatMessage(record) + details)
 
 
 class JsonLines(logging.Formatter):
@@ -54,7 +66,7 @@ class JsonLines(logging.Formatter):
         line = {"at": at, "level": record.levelname.lower(), "logger": record.name, "text": record.getMessage()}
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
-        return msgspec.json.encode(line | getattr(record, "details", {})).decode()
+        return printable(msgspec.json.encode(line | getattr(record, "details", {})).decode())
 
 
 def _shown(value: str | float) -> str:

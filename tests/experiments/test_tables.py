@@ -45,3 +45,9 @@ def test_nested_values_get_columns_of_their_own() -> None:
 def test_latex_shows_the_text_itself(text: str, latex: str) -> None:
     """Characters with a meaning in LaTeX are escaped, and only signs become minus signs."""
     assert f"\n{latex} & 1 \\\\\n" in as_latex(Grid(header=("policy", "cost"), rows=((text, "1"),)))
+
+
+def test_text_of_a_peer_is_neither_a_formula_nor_a_command() -> None:
+    """Negative numbers stay numbers."""
+    assert as_csv([{"message": "=1+1", "tenant": " @x\r\x1b", "cost": -1.5}]).splitlines()[1] == r"'=1+1,' @x\r\u001b,-1.5"
+    assert "/input\\{x\\}/n/u001b" in as_latex(Grid(header=("name",), rows=(("\\input{x}\n\x1b",),)))

@@ -14,9 +14,12 @@ import pytest
 from drlctl.console import output
 from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm, report
 from drlctl.console.extras import EXTRAS, require
-from drlctl.console.output import ProgressLine, note, print_json
+from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
+from drlctl.experiments.terminal import Grid, print_grid
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.serving.http_status import parse_host_port
+
+HOSTILE = "Bär\x1b]0;title\x07\x9b2J\u202e[/bold]\r\nforged"
 
 
 def terminal_on_stderr(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
@@ -131,3 +134,23 @@ def test_invalid_addresses_are_refused(text: str) -> None:
     """Other texts are refused with an example."""
     with pytest.raises(InvalidConfig, match=r"127\.0\.0\.1:9100"):
         parse_host_port(text)
+
+
+def test_text_of_a_peer_cannot_control_the_terminal_or_begin_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+    """In text, notes, tables and errors.  Letters and markup stay as they are."""
+    print_text(HOSTILE)
+    note(HOSTILE)
+    print_grid(Grid(header=(HOSTILE,), rows=((HOSTILE,),)))
+    report(PeerLost(HOSTILE))
+    shown = "".join(capsys.readouterr())
+    assert shown.count(r"Bär\u001b]0;title\u0007\u009b2J\u202e[/bold]\r") == 5
+    assert all(line.isprintable() and not line.startswith("forged") for line in shown.split("\n"))
+
+
+def test_json_has_the_text_of_a_peer_without_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+    """Programs still read the same text."""
+    for show in (print_json, print_line):
+        show({"name": HOSTILE})
+        shown = capsys.readouterr().out
+        assert shown.replace("\n", "").isprintable()
+        assert json.loads(shown) == {"name": HOSTILE}

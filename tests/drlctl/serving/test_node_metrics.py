@@ -143,3 +143,13 @@ def test_a_node_serves_its_pages(digits_model: Path) -> None:
     finally:
         process.kill()
     assert process.returncode == 0
+
+
+def test_a_name_cannot_add_a_metric() -> None:
+    """Quotes and line breaks stay inside their label."""
+    name = 'x"} 1\nforged 1\\'
+    health = NodeHealth()
+    health.update(msgspec.structs.replace(make_node().status(0, 1.0), name=name))
+    families = {family.name: family for family in text_string_to_metric_families(health.exposition().decode())}
+    assert "forged" not in families
+    assert families["drlctl_node_info"].samples[0].labels["name"] == name

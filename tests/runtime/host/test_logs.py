@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import sys
 
 from drlctl.runtime.host.logs import JsonLines, TextLines
 
@@ -27,3 +28,17 @@ def test_a_value_cannot_look_like_another_line() -> None:
     text = line(TextLines(), node="edge", reason="x\n2026 ERROR forged")
     assert text.endswith(r"WARNING drlctl.state: a node is lost node=edge reason='x\n2026 ERROR forged'")
     assert "\n" not in text
+
+
+def test_a_message_and_its_traceback_cannot_look_like_another_line() -> None:
+    """Nor can they control a terminal."""
+    hostile = "x\x1b[2J\x9b\n2026 ERROR forged"
+    try:
+        raise ValueError(hostile)
+    except ValueError:
+        record = logging.LogRecord("drlctl", logging.WARNING, "", 0, "refused %s", (hostile,), sys.exc_info())
+    first, *others = TextLines().format(record).splitlines()
+    assert first.endswith(r"refused x\u001b[2J\u009b\n2026 ERROR forged")
+    assert all(other.startswith("  ") and other.isprintable() for other in others)
+    assert JsonLines().format(record).isprintable()
+    assert json.loads(JsonLines().format(record))["text"] == f"refused {hostile}"
