@@ -19,6 +19,7 @@ EVENTS: dict[str, str] = {
     "undelivered_controller": "The fallback decided, because there was no connection to the controller.",
     "refused_decisions": "The fallback decided, because the controller refused to.",
     "bad_decisions": "A decision could not be carried out, and was replaced.",
+    "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was refused, and a policy's was replaced.",
     "decided_again": "A request was lost with a node above, and decided again.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",

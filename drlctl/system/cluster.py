@@ -85,8 +85,9 @@ def node_config(
         neighbours=neighbours,
         controller=controller,
         cost_model=str(cost_model or ""),
+        max_similarity=scenario.workload.max_similarity,
         topology=topology,
-        training=training or TrainingAccess(),
+        training=msgspec.structs.replace(training or TrainingAccess(), private=scenario.fit.data.private),
         keys=str(find_keys(keys, insecure, listen) or ""),
         insecure=insecure,
         grace_s=grace_s,
@@ -144,8 +145,9 @@ def published_system(
                 entry=NODE_ENTRY,
                 controller=controller,
                 cost_model=str(cost_model or ""),
+                max_similarity=scenario.workload.max_similarity,
                 num_devices=scenario.num_devices,
-                training=access_for([scenario.fit]),
+                training=msgspec.structs.replace(access_for([scenario.fit]), private=scenario.fit.data.private),
                 logs=logs,
             )
         )

@@ -470,6 +470,7 @@ def launch_live(
         *model_dirs,
         entry=entry,
         cost_model=cost_model,
+        max_similarity=scenario.workload.max_similarity,
         num_devices=scenario.num_devices,
         training=access_for([scenario.fit]),
     )

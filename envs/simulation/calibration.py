@@ -79,7 +79,7 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
-    """The scenario with a light load, and without caches, tenants, background load and training job.
+    """The scenario with a light load, and without caches, tenants, privacy limit, background load and training job.
 
     If the model takes longer than `USUAL_S` on the device, or any step on running nodes, there are fewer requests, at a lower rate.
     """
@@ -90,6 +90,7 @@ def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> 
         rate_per_s=RATE_PER_S / pace,
         burst_rate_per_s=RATE_PER_S / pace,
         deadline_s=DEADLINE_S * pace,
+        max_similarity=1.0,
     )
     topology = scenario.topology.without_reuse().without_sharing()
     return msgspec.structs.replace(scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None)

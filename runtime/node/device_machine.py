@@ -225,21 +225,26 @@ class DeviceMachine(NodeMachine):
         if payload.codec != IDENTITY:
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
         if submit.decision is not None:
-            self._check_decision(submit.decision, self._max_similarity(submit))
+            self._check_decision(submit.decision, submit.model, self._max_similarity(submit))
 
     def _max_similarity(self, submit: Submit) -> float:
+        """The strictest of the limits of the device, the tenant and the request."""
         tenancy = self.identity.tenancy
         lane = tenancy.lane(submit.tenant)
-        return min([submit.max_similarity, *(tenant.max_similarity for tenant in tenancy.tenants if tenant.name == lane)])
+        of_tenant = (tenant.max_similarity for tenant in tenancy.tenants if tenant.name == lane)
+        return min(self.identity.max_similarity, submit.max_similarity, *of_tenant)
 
-    def _check_decision(self, decision: Decision, max_similarity: float) -> None:
-        """Raise InvalidInput if the model cannot carry out the decision, or if it sends more than the request allows."""
+    def _check_decision(self, decision: Decision, model: str, max_similarity: float) -> None:
+        """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
         manifest = self.models.check(decision)
+        if decision.model != model:
+            raise InvalidDecision(f"expected a decision for the request's model {model!r}, got one for {decision.model!r}")
         similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
         if similarity > max_similarity:
+            self.counters["over_max_similarity"] += 1
             raise InvalidDecision(
                 f"decision {decision.label()} sends data from which the picture can be rebuilt with an SSIM of {similarity:.2f};"
-                f" this request allows at most {max_similarity:.2f}"
+                f" this request allows at most {max_similarity:.2f} (max_similarity): compute more stages on the device"
             )
 
     def _fault_answer(self, message: Message) -> Message | None:
@@ -337,7 +342,7 @@ class DeviceMachine(NodeMachine):
             self.counters["late_decisions"] += 1
             return []
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             return self._fall_back(request_id, at_s)
@@ -355,7 +360,7 @@ class DeviceMachine(NodeMachine):
         alone, decide = self._device_only[task.model], self._fallbacks.get(task.model)
         decision = decide(observation) if decide is not None and task.num_losses < 2 else alone
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             decision = alone

@@ -227,6 +227,7 @@ def launch_nodes(
     entry: str = "drlctl.runtime.node",
     controller: str = "",
     cost_model: str = "",
+    max_similarity: float = 1.0,
     num_devices: int = 1,
     preload: bool | None = None,
     training: TrainingAccess | None = None,
@@ -236,6 +237,7 @@ def launch_nodes(
 
     Devices are distributed evenly over the edges. All use `controller`, and `cost_model` for their fallback. `preload` as in
     ModelSources. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
+    `max_similarity`: the privacy limit of the devices.
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
@@ -250,6 +252,7 @@ def launch_nodes(
             name="cloud",
             tier="cloud",
             model_dirs=tuple(map(str, model_dirs)),
+            max_similarity=max_similarity,
             topology=topology,
             preload=preload,
             training=training or TrainingAccess(),

@@ -420,6 +420,8 @@ class NodeMachine:
         """Compute this node's stages, if the decision gives it any. Encode the tensors if needed. Else pass the work up unchanged."""
         start, stop = self.models.of(decision).stage_range(decision, self.identity.tier)
         if start == stop and _is_encoded(task.payload, decision, self.models.of(decision)):
+            if (refusal := self._scheduler.count_passing(task, at_s)) is not None:
+                return self._refused(task, refusal, at_s)
             return self._pass_up(task, decision, stop, task.payload, at_s)
         entry = self._load_queue.enter(task, decision, at_s)
         if isinstance(entry, Trouble):

@@ -39,7 +39,7 @@ from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport, Tier
-from drlctl.runtime.messages.common import NotNegative
+from drlctl.runtime.messages.common import Fraction, NotNegative
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.device_machine import DeviceMachine, Fallback
@@ -84,6 +84,7 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.tasks.federated import TrainerTask
@@ -129,6 +130,8 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Device only: address of the controller for clients without an episode."""
     cost_model: FilePath = ""
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
+    max_similarity: Fraction = 1.0
+    """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""
@@ -182,6 +185,7 @@ def build_machine(
         has_fixed_times=tier.emulated,
         max_waiting=tier.max_waiting,
         tenancy=tier.tenancy,
+        max_similarity=config.max_similarity,
         batching=tier.batching,
         fixed_fractions=fixed_fractions or {},
         slowdowns_above=tuple(above),
@@ -673,5 +677,5 @@ def main(argv: list[str] | None = None) -> int:
     try:
         return run_node(load_node_config(parser.parse_args(argv).config))
     except DrlctlError as exc:
-        sys.stderr.write(f"error: {exc}\n")
+        sys.stderr.write(f"error: {printable_block(str(exc))}\n")
         return exc.exit_code

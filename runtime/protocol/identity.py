@@ -27,6 +27,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Whether computations take the expected time, because the tier is emulated or simulated."""
     max_waiting: int
     tenancy: TenancyConfig = ONE_TENANT
+    max_similarity: float = 1.0
+    """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""
     batching: BatchingConfig = NO_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
     """Model -> variant -> share of a run's time that a batch takes only once; needed for batches."""

@@ -63,6 +63,10 @@ class Scheduler:
             key=self._batch_key(manifest, run),
         )
 
+    def count_passing(self, task: Task, at_s: float) -> Refusal | None:
+        """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
+        return self._queue.count_passing(self._identity.tenancy.lane(task.tenant), at_s)
+
     def offer_measurement(self, job: RunMeasure, expected_s: float, at_s: float) -> Refusal | None:
         """Queue a measurement, which never expires."""
         self._queue.make_room("", at_s)

@@ -25,6 +25,7 @@ class StateNotes:
         self._failures_at_s = 0.0
         self._loaded: frozenset[str] = frozenset()
         self._falls_back = False
+        self._has_noted_limit = False
         self._num_refused = self._num_again = 0
         self._refused_at_s: float | None = None
         """When a request was last refused because of overload; None without an overload."""
@@ -35,6 +36,9 @@ class StateNotes:
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
             notes.append(Note(text="requests of a lost node were decided again", details={"requests": num_again - self._num_again}))
             self._num_again = num_again
+        if counters.get("over_max_similarity") and not self._has_noted_limit:
+            notes.append(Note(text="decisions that exceed max_similarity are not carried out", level="warning"))
+            self._has_noted_limit = True
         if (now := frozenset(loaded)) != self._loaded:
             details = {"loaded": ",".join(sorted(now - self._loaded)), "evicted": ",".join(sorted(self._loaded - now))}
             notes.append(Note(text="other models are in memory", details={name: text for name, text in details.items() if text}))

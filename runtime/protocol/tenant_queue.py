@@ -89,6 +89,17 @@ class TenantQueue:
         self._fair.push(tenant, item)
         return None
 
+    def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
+        """Count a request that is only passed on towards its tenant's rate limit. Returns None if it may pass."""
+        quota = self._quotas.get(tenant)
+        if quota is None:
+            return None  # a tenant of a node above
+        retry_after_s = quota.wait_s(0.0, at_s)
+        if retry_after_s > 0:
+            return _refuse("rate", _over_quota(tenant, retry_after_s), retry_after_s)
+        quota.take(0.0, at_s)
+        return None
+
     def make_room(self, tenant: str, at_s: float) -> None:
         """Remove expired jobs if the queue has no space for the tenant ("": the first)."""
         if self._no_room(tenant or self._first) is not None:

@@ -27,12 +27,16 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Name -> path of a data set or a checkpoint. The path of a phone-sensor archive begins with `sensors:`."""
     state_dir: FilePath = ""
     """Folder below which jobs save their state and look up checkpoints of earlier jobs. If empty, jobs that save state are refused."""
+    private: bool = False
+    """Whether the node's examples must stay on it, whatever a job says about its data."""
 
     def resolve(self, job: FitJob) -> FitJob:
         """The job with this node's paths in place of the names in it. Imports nothing.
 
-        Raises NotAllowed for the first name that the operator has not allowed.
+        Raises NotAllowed for the first name that the operator has not allowed, and for a job that would copy private examples.
         """
+        if self.private and job.architecture == "centralised":
+            raise NotAllowed("`centralised` copies examples to the server, and this node's scenario has fit.data.private: use `federated`")
         self._check_network(job.network)
         return msgspec.structs.replace(
             job,

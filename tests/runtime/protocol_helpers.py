@@ -65,10 +65,11 @@ def make_device(
     max_in_flight: int = 4,
     radio_power: RadioPower | None = None,
     manifest: Manifest | None = None,
+    identity: Identity | None = None,
 ) -> DeviceMachine:
     up = Connection(None, period_s=0.1, timeout_s=1.0) if upstream else None
     device = DeviceMachine(
-        make_identity("device"),
+        identity or make_identity("device"),
         HostedModels([manifest or tiny_manifest()]),
         up,
         max_in_flight=max_in_flight,

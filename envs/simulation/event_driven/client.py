@@ -53,7 +53,6 @@ class DeviceClient:
             model=scenario.model,
             deadline_s=workload.deadline_s,
             stream=workload.inputs.stream,
-            max_similarity=workload.max_similarity,
             with_output=not self._constants.profile.classes,
         )
         self.device.receive("down", b"client", submit, self._constants.raw_payload(self.inputs[request_id]))

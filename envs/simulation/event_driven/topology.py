@@ -138,6 +138,7 @@ class SimulatedNodes:
             has_fixed_times=True,
             max_waiting=config.max_waiting,
             tenancy=config.tenancy,
+            max_similarity=self._constants.scenario.workload.max_similarity,
             batching=config.batching,
             fixed_fractions=self._constants.fixed_fractions[tier],
             slowdowns_above=(1.0,) * (len(TIERS) - 1 - TIERS.index(tier)),

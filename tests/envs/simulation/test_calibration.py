@@ -78,3 +78,10 @@ def test_a_host_that_stays_busy_is_refused() -> None:
     with pytest.raises(SystemFailure, match="too busy"):
         calibrate(make_profile(), make_scenario(), host)
     assert host.num_played == NUM_ATTEMPTS
+
+
+def test_calibration_has_no_privacy_limit() -> None:
+    """With one, no request would cross a link."""
+    scenario = make_scenario()
+    private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
+    assert calibration_scenario(private) == calibration_scenario(scenario)

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.energy.model import RadioPower, RadioStates
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
 from drlctl.runtime.node.device_machine import ARRIVAL_SMOOTHING_S, CONTROLLER_STRIKES, DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source, Undelivered
@@ -22,6 +23,7 @@ from tests.runtime.protocol_helpers import (
     features,
     image,
     make_device,
+    make_identity,
     received,
     runs,
     sent,
@@ -421,6 +423,38 @@ def test_what_was_not_measured_may_not_leave() -> None:
     device = make_device()
     assert outcome_of(device.handle(private(1, 1.0, decision((2, 3)), 0.99))).status == "bad_input"
     assert runs(device.handle(private(2, 1.0, decision((3, 3)), 0.0)))
+
+
+def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> None:
+    """The client's decision is refused. The others are replaced, so that the request is answered."""
+    identity = msgspec.structs.replace(make_identity("device"), max_similarity=0.0)
+    device = make_device(identity=identity, controller=True, fallback=lambda _: decision((0, 3)))
+    assert outcome_of(device.handle(submit(1, 1.0, decision((0, 3))))).status == "bad_input"
+    (observation,) = sent(device.handle(submit(2, 1.0)), "controller")
+    assert observation.max_similarity == 0.0
+    (run,) = runs(device.handle(decided(2, decision((1, 3)), 1.01)))
+    assert run.stop == 3
+    outcome = outcome_of(device.handle(computed(2, 1.01, 1.1, [LOGITS])))
+    assert (outcome.status, outcome.link_bytes) == ("ok", (0, 0))
+    assert device.counters["over_max_similarity"] == 3
+
+
+def test_a_decision_for_another_model_is_refused() -> None:
+    """Also if the input fits both models, because the answer would get the wrong class names."""
+    device = make_device()
+    device.models.add(msgspec.structs.replace(tiny_manifest(), model="other"))
+    outcome = outcome_of(device.handle(submit(1, 1.0, msgspec.structs.replace(decision((3, 3)), model="other"))))
+    assert outcome.status == "bad_input"
+    assert "got one for 'other'" in outcome.message
+
+
+def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
+    """Offloading is no way around it."""
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="slow", rate_requests_per_s=0.1, burst_requests=1.0),))
+    device = make_device(identity=msgspec.structs.replace(make_identity("device"), tenancy=tenancy))
+    assert any(isinstance(message, Work) for message in sent(device.handle(submit(1, 1.0, decision((0, 3)))), "up"))
+    assert outcome_of(device.handle(submit(2, 1.0, decision((0, 3))))).status == "overload"
+    assert device.counters["refused_rate"] == 1
 
 
 def test_a_client_decides_its_own_requests_and_no_others() -> None:
