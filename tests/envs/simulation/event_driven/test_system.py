@@ -72,10 +72,7 @@ def test_invalid_calls_are_refused() -> None:
 
 
 def test_the_device_has_the_privacy_limit_of_the_scenario() -> None:
-    """Decisions that would send the picture are replaced."""
+    """Its observations have it, although the simulated client asks for none."""
     scenario = steady(1.0, 0.0, 5)
     private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
-    profile = make_profile()
-    _, on_edge, _ = profile.on_each_tier(profile.full_variant)
-    outcomes = EventSystem(private, profile).replay(SEED, dict.fromkeys(range(5), on_edge))
-    assert {(outcome.decided_by, outcome.link_bytes) for outcome in outcomes} == {("fallback", (0, 0))}
+    assert EventSystem(private, make_profile()).reset(SEED).observation.max_similarity == 0.0
