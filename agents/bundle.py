@@ -29,6 +29,7 @@ from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_o
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import open_regular, replace_directory
 from drlctl.runtime.keys.identity import OwnKey
@@ -40,6 +41,17 @@ TAU_PREFIX = "tau_"
 _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 64 << 20
+SCHEMA_OF_DIGEST = {
+    "9da0a073928c166b": "1",
+    "114a5fe686da2e7e": "1+job",
+    "b2a9ed00246cd857": "1+loading",
+    "e3a67330a343d5ae": "1+loading+job",
+    "fcc154757aeaa310": "1+difficulty",
+    "e4123010497375b5": "1+difficulty+job",
+    "2f4697db4b4484bb": "1+difficulty+loading",
+    "967d9cab8a015c28": "1+difficulty+loading+job",
+}
+"""Some bundles name the features of version 1 by these digests.  Delete this table when that version ends."""
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,7 +79,7 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     tau_network: NetworkShape | None = None
     """Scores the values of tau in `cost_model.job.taus`; None if the policy decides no training job's tau."""
     feature_schema: str
-    """Digest of the names, meanings and scales of the features that the network was trained on."""
+    """The features that the network was trained on, from `schema_of`."""
     catalogue_digest: str
     cost_model: CostModel
     """The cost model of the catalogue.  Its decision k is action k."""
@@ -77,6 +89,11 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     """Policy -> mean cost per request on the same held-out simulated episodes.  `learned` is this bundle's policy."""
     digest: str = ""
     """SHA-256 of this manifest with this field empty.  Only fields that are in the file count, so that later versions can add some."""
+
+    @property
+    def features(self) -> str:
+        """`feature_schema` as `schema_of` names it, also if the bundle has a digest there."""
+        return SCHEMA_OF_DIGEST.get(self.feature_schema, self.feature_schema)
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,6 +148,20 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
                 f" `drlctl train {scenario.name}`"
             )
 
+    def check_version(self, version: str) -> None:
+        """Raise InvalidBundle if the bundle was trained for another version of its model."""
+        trained = self.manifest.cost_model
+        if not trained.fits_version(version):
+            raise InvalidBundle(
+                f"the bundle was trained for version {trained.model_version} of {trained.model!r}, got version {version}; train a bundle"
+                f" with `drlctl train --model {trained.model}`, or add the folder of that version with `drlctl models add FOLDER`"
+            )
+
+    def check_built(self, manifest: Manifest) -> None:
+        """Raise InvalidBundle unless the bundle was trained for this build of its model."""
+        self.check_version(manifest.version)
+        self.check_exits(manifest.exit_ends)
+
     def check_decides(self, cost_model: CostModel) -> None:
         """Raise InvalidBundle if the bundle cannot decide in the scenario of this cost model."""
         self.check_difficulty(cost_model)
@@ -166,7 +197,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_features(self, cost_model: CostModel) -> None:
         """Raise InvalidBundle unless the bundle's network was trained on the features that this cost model has."""
-        trained, given = self.manifest.feature_schema, schema_of(cost_model)
+        trained, given = self.manifest.features, schema_of(cost_model)
         if trained != given:
             raise InvalidBundle(
                 f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand,"
@@ -268,10 +299,8 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
         )
     schema = schema_of(manifest.cost_model)
-    if manifest.feature_schema != schema:
-        raise InvalidBundle(
-            f"{where} was trained on features {manifest.feature_schema[:12]}, expected {schema[:12]}; train the bundle again"
-        )
+    if manifest.features != schema:
+        raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
     num_state, job = state_size(manifest.cost_model), manifest.cost_model.job
     if _sizes(manifest.network) != (num_state, len(candidate_fields(manifest.cost_model)), PRIOR_INDEX):
         raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")

@@ -138,7 +138,7 @@ def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] 
 
 
 def cache_dir() -> Path:
-    """The folder of built models: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl.
+    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl.
 
     It is in `private_temporary_dir()` for users without a home folder, such as the user ids that clusters assign to containers.
     """
@@ -152,6 +152,24 @@ def cache_dir() -> Path:
         return Path.home() / ".cache" / "drlctl"
     except RuntimeError:
         return private_temporary_dir() / "cache"
+
+
+def models_dir(cache: Path | None = None) -> Path:
+    """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else ~/.local/share/drlctl/models.
+
+    It is `models` in the cache if `cache` is given, if only $DRLCTL_CACHE is set, and for users without a home folder.
+    """
+    if cache is not None:
+        return cache / "models"
+    explicit = os.environ.get("DRLCTL_MODELS")
+    if explicit:
+        return Path(explicit)
+    base = os.environ.get("XDG_DATA_HOME", "")
+    if not os.path.isabs(base):
+        base = os.path.expanduser("~/.local/share")
+    if os.environ.get("DRLCTL_CACHE") or not os.path.isabs(base):
+        return cache_dir() / "models"
+    return Path(base) / "drlctl" / "models"
 
 
 def data_dir() -> Path | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,9 @@ from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process that tests start compiles this project
+DATA_HOME = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
+os.environ["XDG_DATA_HOME"] = DATA_HOME.name  # so that tests neither see nor change the user's own models
+os.environ.pop("DRLCTL_MODELS", None)
 settings.register_profile("any host", deadline=None)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
 
@@ -51,6 +55,11 @@ def pytest_configure() -> None:
     """Restore the handler of SIGINT, which shells ignore for background jobs, and test processes would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_unconfigure() -> None:
+    """Remove the models that tests have added."""
+    DATA_HOME.cleanup()
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

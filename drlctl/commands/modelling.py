@@ -104,7 +104,9 @@ def build_command(
 
 
 def add_command(
-    target: Annotated[str, typer.Argument(help="An ONNX file, or package.module:factory; the current folder is searched too.")],
+    target: Annotated[
+        str, typer.Argument(help="An ONNX file, a built model's folder, or package.module:factory; the current folder is searched too.")
+    ],
     data: Annotated[
         str,
         typer.Option(
@@ -186,7 +188,7 @@ def add_command(
     print_text()
     if unlabelled:
         print_text(f"agreement: {describe_answer(built.answer)}")
-    if data or unlabelled:
+    if any(variant.accuracy for variant in built.variants.values()):
         print_text(f"next: drlctl train --model {built.name}")
     else:
         print_text("To train a policy, a model needs data: add it again with --data or --unlabelled.")
@@ -273,7 +275,7 @@ def _print_heading(built: Built) -> None:
 
     *early, num_stages = built.exit_ends
     exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
-    print_text(f"{built.name}: cut into {num_stages} stages{exits}")
+    print_text(f"{built.name}: cut into {num_stages} stages{exits}; version {built.version}")
     print_text(built.directory)
     print_text()
 

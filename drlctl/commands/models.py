@@ -1,4 +1,4 @@
-"""`drlctl models list | show | split`, and the commands of `drlctl.commands.modelling`."""
+"""`drlctl models list | remove | show | split`, and the commands of `drlctl.commands.modelling`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     from drlctl.runtime.models.zoo import ModelSpec
     from drlctl.workflows.models import Cut, Entry
 
+ADDED_FOLDER = "added as a folder"
+
 app = typer.Typer(
-    help="Add, build, list, split and compress models.",
+    help="Add, build, list, remove, split and compress models.",
     no_args_is_help=True,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -41,18 +43,21 @@ def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     if as_json:
         print_json(entries)
         return
-    rows = tuple(
-        (
-            entry.spec.name,
-            "yes" if entry.directory else "no",
-            " ".join(map(describe, entry.spec.inputs.values())),
-            entry.spec.dataset or "-",
-            ", ".join(entry.spec.variants),
-            entry.spec.factory or "ONNX file",
-        )
-        for entry in entries
-    )
-    print_grid(Grid(header=("model", "built", "input", "trained on", "variants", "factory"), rows=rows, prose="variants"), wide=wide)
+    header = ("model", "version", "input", "trained on", "variants", "factory")
+    print_grid(Grid(header=header, rows=tuple(map(_listed, entries)), prose="variants"), wide=wide)
+
+
+@app.command("remove")
+def remove_command(name: Annotated[str, typer.Argument(help="One of your own models.", autocompletion=complete_model)]) -> None:
+    """Remove one of your models, with all its versions.
+
+    Stop the nodes that serve it first.  The files from which you added it stay.
+    """
+    from drlctl.console.output import print_text
+    from drlctl.runtime.models.registry import remove
+
+    remove(name)
+    print_text(f"removed {name}")
 
 
 @app.command("show")
@@ -131,19 +136,39 @@ def _row(cut: Cut) -> tuple[str, ...]:
     return number, f"{cut.num_bytes:,}", str(cut.position), f"{cut.flops_fraction:.1%}", exits, tensors
 
 
+def _listed(entry: Entry) -> tuple[str, ...]:
+    spec = entry.spec
+    return (
+        entry.name,
+        entry.version or "not built",
+        " ".join(map(describe, _inputs(entry).values())),
+        spec.dataset or "-" if spec is not None else "-",
+        ", ".join(entry.variants),
+        spec.factory or "ONNX file" if spec is not None else ADDED_FOLDER,
+    )
+
+
+def _inputs(entry: Entry) -> dict[str, TensorSpec]:
+    if entry.manifest is not None:
+        return dict(zip(entry.manifest.input_names, entry.manifest.inputs, strict=False))
+    return entry.spec.inputs if entry.spec is not None else {}
+
+
 def _show(entry: Entry, wide: bool) -> None:
     from drlctl.console.output import print_text
 
     spec = entry.spec
-    print_text(f"model     {spec.name}  ({spec.factory or spec.graph})")
-    print_text(f"input     {', '.join(f'{name} {describe(one)}' for name, one in spec.inputs.items())}")
-    print_text(f"training  {_training(spec)}")
+    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else ADDED_FOLDER})")
+    print_text(f"input     {', '.join(f'{name} {describe(one)}' for name, one in _inputs(entry).items())}")
+    if spec is not None:
+        print_text(f"training  {_training(spec)}")
     if entry.manifest is None:
-        print_text(f"built     no; `drlctl models build {spec.name}` builds it, `drlctl models split {spec.name}` shows its cuts")
+        print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` shows its cuts")
         return
+    print_text(f"version   {entry.version}")
     print_text(f"built     {entry.directory}")
     print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
-    if spec.dataset and not spec.has_labels:
+    if spec is not None and spec.dataset and not spec.has_labels:
         print_text(f"quality   {modelling.describe_answer(entry.manifest.answer)}")
     for name, variant in entry.manifest.variants.items():
         _show_variant(name, variant, entry.manifest, wide)

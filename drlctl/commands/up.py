@@ -79,7 +79,7 @@ def command(
         if trained is not None:
             tau = learned_rule(trained, chosen)
             with ProgressLine() as progress:
-                trained.check_exits(load_manifest(ensure_model(chosen.model, progress=progress)).exit_ends)
+                trained.check_built(load_manifest(ensure_model(chosen.model, progress=progress)))
         note(f"decisions by {policy or _decider(bundle, controller, pair is not None)}; logs in {logs}")
         served = bundle or (cost_model if policy or not controller else None)
         if served is not None:

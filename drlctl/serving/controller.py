@@ -145,6 +145,9 @@ class Controller:
         loaded = self._loaded
         if observation.model != self._model:
             return self._foreign(observation)
+        if not loaded.cost_model.fits_version(observation.version):
+            text = f"this controller decides for version {loaded.cost_model.model_version} of {self._model}, not for {observation.version}"
+            return Answer(Refused(request_id=observation.request_id, message=text), "unknown_model")
         expected, got = len(loaded.cost_model.difficulty), len(observation.difficulty)
         if expected not in (0, got):  # a bundle without difficulty ignores it
             text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"

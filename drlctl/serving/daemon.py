@@ -265,6 +265,7 @@ class Daemon:
             request_id=request_id,
             pid=os.getpid(),
             **self._identity(),
+            model_version=self._supervisor.loaded.cost_model.model_version,
             stopping=self._stop_at_s is not None,
             answers=self.metrics.totals(),
             reload_error=self._last_reload["error"] if self._last_reload is not None else "",

@@ -10,6 +10,7 @@ import msgspec
 from drlctl.agents.bundle import load_bundle
 from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import Decision, DeviceReport, Observation
@@ -51,6 +52,14 @@ class DeviceFallback(DriftWatch):
     def __init__(self, cost_model: CostModel) -> None:
         super().__init__(Comparison(cost_model))
         self._num_exits = len(cost_model.difficulty)
+
+    def check_version(self, manifest: Manifest) -> None:
+        """Raise InvalidProfile if the cost model is for another version of the model."""
+        if not self._model.fits_version(manifest.version):
+            raise InvalidProfile(
+                f"--cost-model is for version {self._model.model_version} of {manifest.model!r}, but the device has version"
+                f" {manifest.version}; give a bundle that was trained for this version, or leave the option out"
+            )
 
     def __call__(self, observation: Observation) -> Decision:
         """Decide one request."""

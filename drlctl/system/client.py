@@ -107,7 +107,9 @@ class Client:
         tensors = to_tensors(data, self.manifest, index=index, ink=ink)
         wanted = parse_decision(decision, self.manifest) if decision else None
         deadline_s = deadline_s or max(DEADLINE_S, self._deadline_s)
-        outcome, outputs = self._session.infer_tensors(self.manifest.model, tensors, deadline_s, wanted, fresh=fresh)
+        outcome, outputs = self._session.infer_tensors(
+            self.manifest.model, tensors, deadline_s, wanted, fresh=fresh, version=self.manifest.version
+        )
         scores = _most_likely(outputs[0][0], self.manifest.classes) if outcome.prediction is not None and outputs else ()
         objects = find_objects(outputs) if self.manifest.answer == BOXES and outputs else ()
         return Answer(

@@ -9,10 +9,11 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import PROFILE_DIR, shipped_profiles
 from drlctl.envs.pairing import Pair, pair, stretch_notice
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.examples import has_labels, load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.models.build import ensure_model, find_model
-from drlctl.runtime.profiling.profile import Profile, load_profile
+from drlctl.runtime.profiling.profile import Profile, load_profile, write_bits
 
 
 def profile_path(model: str) -> Path:
@@ -84,9 +85,9 @@ def _noted(scenario: Scenario, found: Pair) -> Pair:
 
 
 def _check_model(profile: Profile) -> None:
-    """Raise InvalidProfile if the model has other exits than at the measurement, or lacks a profiled variant.
+    """Raise InvalidProfile if the model has changed since the measurement: its version, exits, variants or examples.
 
-    A user's own model is built again first if its network or drlctl has changed.  A model that comes with drlctl is not, because its
+    A user's own model is built first if its folder is missing.  A model that comes with drlctl is not, because its
     profile does, too.  A model that is only a table cannot be built.
     """
     if profile.table:
@@ -102,8 +103,24 @@ def _check_model(profile: Profile) -> None:
     if directory is None:
         return
     manifest = load_manifest(directory)
-    if manifest.exit_ends != profile.exit_ends or not profile.variants.keys() <= manifest.variants.keys():
-        raise InvalidProfile(
-            f"model {profile.model!r} was built again after this measurement, with other stages or variants;"
-            f" measure it again with `drlctl profile --model {profile.model}`"
-        )
+    if profile.model_version not in ("", manifest.version):
+        change = f"version {manifest.version} in place of {profile.model_version}"
+    elif manifest.exit_ends != profile.exit_ends or not profile.variants.keys() <= manifest.variants.keys():
+        change = "other stages or variants"
+    elif profile.model not in shipped_profiles() and not _has_results_of(profile, directory):
+        change = "other results on its examples"
+    else:
+        return
+    raise InvalidProfile(
+        f"model {profile.model!r} was built again after this measurement, with {change};"
+        f" measure it again with `drlctl profile --model {profile.model}`"
+    )
+
+
+def _has_results_of(profile: Profile, directory: Path) -> bool:
+    """Whether the same examples are right in the profile and in the model's folder.  The examples are no part of the version."""
+    return all(
+        has_labels(directory, split) and correct == write_bits(load_sample_results(directory, split, variant).correct)
+        for variant, info in profile.variants.items()
+        for split, correct in info.correct.items()
+    )

@@ -5,8 +5,6 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Sequence
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 
@@ -14,14 +12,13 @@ from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.artifacts.examples import load_sample
-from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel
-from drlctl.runtime.messages import MAX_FILE_BYTES, TIERS, Decision, FitJob, StatusReport, Tier
+from drlctl.runtime.messages import TIERS, Decision, FitJob, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.requests import Requests
+from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, is_local
@@ -63,8 +60,8 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
     """Check that the nodes at these addresses, in any order, serve the scenario's model to this host's key.
 
     With their `profile` only the device is needed.  To measure one, so are its edge, its cloud and the right to time stages on all three.
-    Raises PeerLost for a node that does not answer, NotAllowed for a missing role, UnknownModel for another model, InvalidInput for wrong
-    tiers, and InvalidConfig if this host is too far from the device to decide in time.
+    Raises PeerLost for a node that does not answer, NotAllowed for a missing role, UnknownModel for another model or version, InvalidInput
+    for wrong tiers, and InvalidConfig if this host is too far from the device to decide in time.
     """
     found, reports = dict[str, str](), dict[str, StatusReport]()
     with Context(insecure=insecure) as context:
@@ -85,6 +82,7 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
         _check_reaches_cloud(reports["device"])
         model_dir = ensure_model(scenario.model)
         manifest = load_manifest(model_dir)
+        check_versions(manifest, reports["device"])
         variant, notices = min(manifest.variants), [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
         with Session(context, found["device"]) as device:
             in_cloud = Decision(model=manifest.model, variant=variant, cuts=(0, 0), exit=0)
@@ -96,23 +94,15 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
                     raise InvalidInput(f"requests of the device do not reach the {tier} at {found[tier]}; give the one that it uses")
                 if profile is None:
                     session.measure(manifest.model, variant, 0, 1, None, repeats=1)
-                with TemporaryDirectory(prefix="drlctl-") as folder:
-                    served, _ = fetch_manifest(session, manifest.model, ArtifactStore(Path(folder), MAX_FILE_BYTES))
-                notices += compare_builds(manifest, served, tier)
     return RemoteNodes(addresses=found, reports=reports, insecure=insecure, notices=tuple(notices))
 
 
-def compare_builds(own: Manifest, served: Manifest, tier: Tier) -> list[str]:
-    """A warning if a node's model has other weights than this host's.  Raises UnknownModel if it has other stages or variants."""
-    cuts, served_cuts = ({name: info.cuts for name, info in each.variants.items()} for each in (own, served))
-    if (cuts, own.exit_ends) != (served_cuts, served.exit_ends):
-        raise UnknownModel(f"{own.model!r} has other stages or variants on the {tier} than here; use one build of it on all hosts")
-    if any(
-        (info.weights, info.segments) != (served.variants[name].weights, served.variants[name].segments)
-        for name, info in own.variants.items()
-    ):
-        return [f"{own.model!r} is another build on the {tier} than here, so its accuracy may differ from the profile's"]
-    return []
+def check_versions(own: Manifest, device: StatusReport) -> None:
+    """Raise UnknownModel if the device or a node above it has another version of the model than this host."""
+    for node in device.telemetry:
+        version = node.versions.get(own.model, own.version)
+        if version != own.version:
+            raise UnknownModel(other_version_text(f"the {node.tier}", own.model, version, own.version))
 
 
 def _check_reaches_cloud(device: StatusReport) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
+from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
@@ -101,7 +102,30 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         for name, report in named.items()
         if isinstance(report, ControllerReport) and report.reload_error
     ]
-    return SystemStatus(processes=named, problems=(*down, *lost, *stopping, *refused, *_drifts(named)))
+    return SystemStatus(processes=named, problems=(*down, *lost, *_other_versions(named), *stopping, *refused, *_drifts(named)))
+
+
+def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
+    """A line for each node and controller that a node does not use, because it has another version of a model."""
+    controllers = [report for report in processes.values() if isinstance(report, ControllerReport)]
+    for name, report in processes.items():
+        if not isinstance(report, StatusReport) or not report.telemetry:
+            continue
+        own = report.telemetry[0].versions
+        peers = [(f"the {node.tier}", node.versions) for node in report.telemetry[1:]]
+        peers += [("a neighbour", node.versions) for node in report.neighbours]
+        peers += [(f"the edge {edge.name!r}", edge.versions) for edge in report.edges if edge.state != "in use"]
+        for peer, versions in peers:
+            for model, version in own.items():
+                if versions.get(model, version) != version:
+                    yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
+        for controller in controllers if report.tier == "device" else ():
+            version = own.get(controller.model)
+            if version and controller.model_version not in ("", version):
+                yield (
+                    f"the controller decides for version {controller.model_version} of {controller.model}, but {name} has {version};"
+                    " give it a bundle that was trained for this version"
+                )
 
 
 def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:

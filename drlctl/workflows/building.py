@@ -9,14 +9,14 @@ import numpy as np
 
 from drlctl.console.extras import require
 from drlctl.runtime.artifacts.examples import load_exit_results
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
-from drlctl.runtime.models.build import build_spec, ensure_model
+from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.fingerprints import hash_data, hash_factory
 from drlctl.runtime.models.memory_use import loaded_bytes
-from drlctl.runtime.models.registry import check_name, find_spec, names, register
+from drlctl.runtime.models.registry import add_folder, find_spec, names
 from drlctl.runtime.models.variant_names import FORM_NAMES, GRAPH_NAMES, AddOptions, BuildOptions, default_name
 from drlctl.runtime.models.zoo import ZOO, ModelSpec
 from drlctl.runtime.progress import Progress
@@ -47,7 +47,7 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     num_parameters: int
     flops: int
     stored_bytes: int
-    """All its files in the cache."""
+    """All its files."""
     loaded_bytes: int | None = None
     """Memory with all segments loaded (runtime/models/memory_use.py); None: not measured."""
     stage_reference_s: tuple[float, ...]
@@ -60,6 +60,7 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     """A built model."""
 
     name: str
+    version: str
     directory: str
     exit_ends: tuple[int, ...]
     answer: str
@@ -78,11 +79,18 @@ def build_model(target: str, source: str, options: BuildOptions, progress: Progr
     if options != BuildOptions() or ":" in target:
         raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
     import_from_here()
-    return report(ensure_model(find_spec(target).name, progress=progress))
+    return report(ensure_model(target, progress=progress))
 
 
 def add_model(target: str, options: AddOptions, progress: Progress) -> Built:
-    """Build and register a trained network, without training it.  Raises like `add_spec` and `build_spec`."""
+    """Build and register a trained network, without training it; or copy the folder of a built model.
+
+    Raises like `add_spec`, `build_own` and `add_folder`.
+    """
+    if (Path(target) / MANIFEST_NAME).exists():
+        if options != AddOptions():
+            raise InvalidConfig(f"{target} is a built model, which is added as it is; leave out the options")
+        return report(add_folder(Path(target)))
     require("train")
     from drlctl.runtime.models.custom_spec import add_spec
 
@@ -102,7 +110,7 @@ def choose_model(data: str, model: str, options: BuildOptions, progress: Progres
         if options != BuildOptions():
             raise InvalidConfig("--variants and --epochs have an effect only with --data")
         if model:
-            ensure_model(find_spec(model).name, progress=progress)
+            ensure_model(model, progress=progress)
         return model
     target = model or DEFAULT_ARCHITECTURE
     name = default_name(target, data)
@@ -155,7 +163,14 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
     """The figures of a built model, from its manifest and its answers to the test split."""
     manifest = load_manifest(directory)
     variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
-    return Built(name=manifest.model, directory=str(directory), exit_ends=manifest.exit_ends, answer=manifest.answer, variants=variants)
+    return Built(
+        name=manifest.model,
+        version=manifest.version,
+        directory=str(directory),
+        exit_ends=manifest.exit_ends,
+        answer=manifest.answer,
+        variants=variants,
+    )
 
 
 def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
@@ -168,11 +183,7 @@ def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
 
 
 def _build(spec: ModelSpec, progress: Progress) -> Built:
-    """Build and register a model.  A specification that cannot be built is not registered."""
-    check_name(spec.name)
-    directory = build_spec(spec, progress=progress)
-    register(spec)
-    return report(directory)
+    return report(build_own(spec, progress=progress))
 
 
 def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_memory: bool) -> VariantReport:

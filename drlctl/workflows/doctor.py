@@ -18,7 +18,7 @@ import psutil
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.files import cache_dir
+from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.host.limits import memory_limit_bytes, usable_processors
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
@@ -204,7 +204,7 @@ def _cache() -> Check:
 
 def _models() -> Check:
     found = []
-    for path in sorted(cache_dir().rglob(MANIFEST_NAME)):
+    for path in sorted({*cache_dir().rglob(MANIFEST_NAME), *models_dir().rglob(MANIFEST_NAME)}):
         try:
             manifest = load_manifest(path.parent)
         except DrlctlError as exc:

@@ -20,7 +20,7 @@ from drlctl.runtime.inference.difficulty import DifficultyCard
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.build import find_model
 from drlctl.runtime.models.difficulty import read_difficulty
-from drlctl.runtime.models.registry import find_spec, names
+from drlctl.runtime.models.registry import find_spec, known_spec, names
 from drlctl.runtime.models.variant_names import AddOptions
 from drlctl.runtime.models.zoo import ModelSpec
 
@@ -36,10 +36,14 @@ log = logging.getLogger(__name__)
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """One model, with its manifest if it is built."""
 
-    spec: ModelSpec
-    directory: str | None
-    """None if it is not built yet."""
-    manifest: Manifest | None
+    name: str
+    variants: tuple[str, ...]
+    spec: ModelSpec | None
+    """None for a model that was added as a folder."""
+    version: str | None = None
+    """This and the next two are None if it is not built yet."""
+    directory: str | None = None
+    manifest: Manifest | None = None
     difficulty: DifficultyCard | None = None
     """How well errors are predicted from the input; None until `drlctl profile` has fitted that."""
 
@@ -85,10 +89,20 @@ def list_models() -> list[Entry]:
 
 def show_model(name: str) -> Entry:
     """One model.  Raises UnknownModel with the names of all models."""
-    directory, spec = find_model(name), find_spec(name)
+    directory = find_model(name)
     if directory is None:
-        return Entry(spec=spec, directory=None, manifest=None)
-    return Entry(spec=spec, directory=str(directory), manifest=load_manifest(directory), difficulty=_difficulty(directory))
+        spec = find_spec(name)
+        return Entry(name=name, variants=spec.variants, spec=spec)
+    manifest = load_manifest(directory)
+    return Entry(
+        name=name,
+        variants=tuple(manifest.variants),
+        spec=known_spec(name),
+        version=manifest.version,
+        directory=str(directory),
+        manifest=manifest,
+        difficulty=_difficulty(directory),
+    )
 
 
 def _difficulty(directory: Path) -> DifficultyCard | None:

@@ -116,6 +116,7 @@ def _check_bundles(whole: SimulatedPart) -> None:
     """Raise InvalidBundle for a bundle that cannot decide here, and report one that was trained for another scenario."""
     decisions = build_cost_model(whole.profile, whole.scenario)
     for path, bundle in whole.bundles.items():
+        bundle.check_version(whole.profile.model_version)
         bundle.check_decides(decisions)
         for line in bundle.other_origin(whole.scenario.name, decisions):
             note(f"{path}: {line}")

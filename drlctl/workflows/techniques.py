@@ -24,12 +24,12 @@ from drlctl.experiments.technique_effects import Effect, effects
 from drlctl.experiments.techniques import Technique, Trial, all_techniques, technique_names
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
-from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.workflows.evaluation import episode_progress, with_evaluation
 from drlctl.workflows.matchup import SPLIT, record_sources
+from drlctl.workflows.models import show_model
 from drlctl.workflows.profiling import profile_nodes, started_nodes
 
 CODECS = ("identity", "fp16", "int8", "int8+zstd", "topk10", "identity+zstd", "identity+lz4")
@@ -73,7 +73,7 @@ def show_techniques(
 
 def check_names(names: Iterable[str], scenario: Scenario) -> None:
     """Raise InvalidInput for a technique that the scenario's model and codecs cannot have."""
-    known = technique_names(find_spec(scenario.model).variants, _codecs(scenario))
+    known = technique_names(show_model(scenario.model).variants, _codecs(scenario))
     for name in names:
         if name not in known:
             raise InvalidInput(unknown_name("technique", name, known))

@@ -139,6 +139,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     link_ranges: tuple[LinkRange, ...] = ()
     """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
+    model_version: str = ""
+    """As in the profile."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -171,6 +173,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         for name, value in (("result_bytes", self.result_bytes), *msgspec.structs.asdict(self.overheads).items()):
             if not (math.isfinite(value) and value >= 0):
                 raise InvalidProfile(f"cost model: {name} must be finite and >= 0, got {value}")
+
+    def fits_version(self, version: str) -> bool:
+        """Whether it is for this version of the model.  An unknown version fits every other."""
+        return version == self.model_version or not version or not self.model_version
 
     def _check_exits(self) -> None:
         num_exits = len(self.exit_ends)
@@ -337,6 +343,7 @@ def build_cost_model(
     topology, job = scenario.topology, training_job(scenario, profile)
     return CostModel(
         model=profile.model,
+        model_version=profile.model_version,
         exit_ends=profile.exit_ends,
         decisions=chosen,
         **per_exit_path,

@@ -9,10 +9,8 @@ on the device, the uplink and the edge, the delay that this imposes on later req
 
 from __future__ import annotations
 
-import hashlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
     from gymnasium import spaces
 
 __all__ = [
-    "CANDIDATE_FIELDS", "DIFFICULTY_SCHEMA", "PRIOR_INDEX", "SCHEMA", "STATE_FIELDS",
+    "CANDIDATE_FIELDS", "PRIOR_INDEX", "SCHEMA", "STATE_FIELDS",
     "Encoder", "Features", "Field", "RawState", "candidate_fields", "field_table", "schema_of", "state_size",
 ]  # fmt: skip
 
@@ -39,7 +37,6 @@ Float32Array = npt.NDArray[np.float32]
 SLACK_ZOOM = 4.0
 """Factor that enlarges the slack, because its values near zero matter most."""
 
-# The digest of these fields, texts included, is in every saved policy.  A policy with another digest is not loaded.
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
     Field("edge_backlog", "reported work on the edge's queue", "T", 0, BOUND),
@@ -99,20 +96,14 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 
 _ERROR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("error")
 
-SCHEMA = hashlib.sha256(msgspec.json.encode([STATE_FIELDS, CANDIDATE_FIELDS])).hexdigest()[:16]
-"""Digest of both tuples, which identifies the features that a policy was trained on."""
-DIFFICULTY_SCHEMA = hashlib.sha256(msgspec.json.encode([STATE_FIELDS, CANDIDATE_FIELDS, "for each input"])).hexdigest()[:16]
-"""The digest if costs and errors depend on the input's difficulty."""
+SCHEMA = "1"
+"""Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
 
 
 def schema_of(cost_model: CostModel) -> str:
-    """Digest of the features that an `Encoder` of this cost model computes."""
-    schema = DIFFICULTY_SCHEMA if cost_model.difficulty else SCHEMA
-    if cost_model.load_s:
-        schema = hashlib.sha256(msgspec.json.encode([schema, LOADING_FIELDS])).hexdigest()[:16]
-    if cost_model.job is None:
-        return schema
-    return hashlib.sha256(msgspec.json.encode([schema, JOB_FIELDS, TAU_FIELDS])).hexdigest()[:16]
+    """The version and the optional groups of the features that an `Encoder` of this cost model computes, such as `1+loading`."""
+    groups = {"difficulty": cost_model.difficulty, "loading": cost_model.load_s, "job": cost_model.job}
+    return "+".join([SCHEMA, *(name for name, used in groups.items() if used)])
 
 
 def state_size(cost_model: CostModel) -> int:

@@ -158,6 +158,7 @@ class LiveSystem:
         self._examples, self._profile, self._nodes = examples, profile, nodes
         self._judged = KINDS[manifest.answer] if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answers whose tensors are needed to compute their quality; None for classes."""
+        self._version = manifest.version
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
         self._pending: deque[_PendingDecision] = deque()
@@ -350,6 +351,7 @@ class LiveSystem:
                 max_similarity=self.scenario.workload.max_similarity,
                 fresh=self._fresh,
                 with_output=self._judged is not None,
+                version=self._version,
             )
             self._send(self._device, to_frames(submit, inputs))
         while episode.next_background < len(episode.background_s) and episode.background_s[episode.next_background] <= now_s:

@@ -8,10 +8,9 @@ from __future__ import annotations
 import time
 from typing import Any, TypeVar
 
-import msgspec
 import numpy.typing as npt
 
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.segments import Segment, files_of
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import PeerLost, UnknownModel, WrongContent
@@ -38,10 +37,7 @@ def fetch_manifest(session: Session, model: str, store: ArtifactStore) -> tuple[
     found, _ = _ask(session, ManifestQuery(model=model), ManifestFound, model, RetransmissionTimer(AGAIN_S))
     file = StoredFile(path=MANIFEST_NAME, sha256=found.sha256, num_bytes=found.num_bytes)
     fetch_file(session, file, store)
-    try:
-        manifest = msgspec.json.decode(store.read(file.sha256) or b"", type=Manifest)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise UnknownModel(f"{session.address} sent a manifest of {model!r} that this version cannot read: {exc}") from exc
+    manifest = parse_manifest(store.read(file.sha256) or b"", f"the manifest of {model!r} from {session.address}")
     if manifest.model != model:
         raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
     return manifest, file

@@ -11,6 +11,7 @@ Cut k is the boundary before stage k. Cut 0 is the raw input. A cut may have sev
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import math
 from collections.abc import Iterable, Sequence
@@ -19,6 +20,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.version import version_of
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, unknown_name
 from drlctl.runtime.files import below
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
@@ -27,6 +29,8 @@ from drlctl.runtime.pictures import Frame, decode_picture
 from drlctl.runtime.transport.codecs import find_codec
 
 MANIFEST_NAME = "manifest.json"
+FORMAT = 1
+"""Format of model folders. Raise it if a field changes its meaning or its default, but not for a new field with a default."""
 WEIGHTS_NAME = "weights.safetensors"
 LARGE_WEIGHTS_BYTES = 32 << 20
 """From this size on, a variant's sessions have one stage each."""
@@ -123,9 +127,10 @@ class PictureInput(msgspec.Struct, frozen=True, kw_only=True):
         return self.decode_s + self.decode_s_per_byte * num_bytes
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A model's stages, exits and variants."""
 
+    format: int = FORMAT
     model: str
     classes: tuple[str, ...]
     """Names of the classes. Empty for a model that does not classify, or was not trained to."""
@@ -147,6 +152,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the training data; empty for an untrained model."""
     built_on: str
     """Host on which the reference times were measured."""
+
+    @functools.cached_property
+    def version(self) -> str:
+        """Hash of everything that decides the answers. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
+        return version_of(self)
 
     def check(self, decision: Decision) -> None:
         """Raise UnknownModel or InvalidDecision if this model cannot carry out the decision."""
@@ -289,11 +299,27 @@ def load_manifest(directory: Path) -> Manifest:
     """Read the manifest in a model folder. Raises UnknownModel if it is missing or corrupt."""
     path = directory / MANIFEST_NAME
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Manifest)
+        return parse_manifest(path.read_bytes(), str(path))
     except OSError as exc:
         raise UnknownModel(f"no model in {directory}: cannot read {MANIFEST_NAME} ({exc.strerror})") from exc
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise UnknownModel(f"{path} is not a model manifest: {exc}") from exc
+
+
+class _Format(msgspec.Struct):
+    """The field that manifests of all formats have."""
+
+    format: int = 1
+
+
+def parse_manifest(data: bytes, origin: str) -> Manifest:
+    """Decode a manifest. `origin` names it in errors. Raises UnknownModel if it is corrupt or has another format."""
+    try:
+        found = msgspec.json.decode(data, type=_Format).format
+        if found == FORMAT:
+            return msgspec.json.decode(data, type=Manifest)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise UnknownModel(f"{origin} is not a model manifest: {exc}") from exc
+    fix = "upgrade drlctl on this host" if found > FORMAT else "add the model again with `drlctl models add`"
+    raise UnknownModel(f"{origin} has format {found}, but this drlctl reads format {FORMAT}; {fix}")
 
 
 def path_of(directory: Path, file: StoredFile) -> Path:

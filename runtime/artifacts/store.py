@@ -189,13 +189,17 @@ def manifest_file(folder: Path) -> StoredFile:
     return StoredFile(path=MANIFEST_NAME, sha256=hashlib.sha256(data).hexdigest(), num_bytes=len(data))
 
 
+def stored_files(manifest: Manifest) -> list[StoredFile]:
+    """All files that a manifest names."""
+    return [file for info in manifest.variants.values() for file in (*info.segments.values(), info.weights) if file is not None]
+
+
 def _files_in(folder: Path) -> Iterator[tuple[str, Path]]:
     """(SHA-256, path) of the folder's manifest and of all files in it."""
     manifest = load_manifest(folder)
     yield manifest_file(folder).sha256, folder / MANIFEST_NAME
-    for info in manifest.variants.values():
-        for file in [*info.segments.values(), *([info.weights] if info.weights is not None else [])]:
-            yield file.sha256, path_of(folder, file)
+    for file in stored_files(manifest):
+        yield file.sha256, path_of(folder, file)
 
 
 def _set_used(path: Path, at_ns: int) -> None:

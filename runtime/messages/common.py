@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidTensor
 
-WIRE_VERSION = 2
+WIRE_VERSION = 3
 
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
@@ -40,6 +40,8 @@ Fraction = Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
 AtLeastOne = Annotated[int, msgspec.Meta(ge=1)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+Version = Annotated[str, msgspec.Meta(max_length=64)]
+"""`Manifest.version`; empty if it is unknown."""
 
 
 # ----------------------------------------------------------------

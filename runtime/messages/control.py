@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Status, Tier, check_request_id
+from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
@@ -138,6 +138,8 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
     """Empty until the edge has answered."""
     state: str
     """`in use`, `ready`, or why the device does not use it."""
+    versions: dict[str, Version] = {}
+    """Model -> its version on the edge; empty while the edge does not answer."""
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -184,6 +186,8 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     digest: str
     """Digest of the bundle; empty for a policy of the user's own."""
     model: str
+    model_version: Version = ""
+    """The version of the model for which it decides; empty: any."""
     stopping: bool
     answers: dict[str, int]
     """`by/reason` -> number of answers, as in the metric `drlctl_decisions_total`."""

@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, Name
+from drlctl.runtime.messages.common import Count, Name, Version
 from drlctl.runtime.messages.control import Pong
 
 Address = Annotated[str, msgspec.Meta(pattern=r"\A(tcp|ipc)://[!-~]{1,400}\Z")]
@@ -35,8 +35,8 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     name: Name
     instance: Name
     """Identifies the edge's process, which may have several addresses."""
-    models: dict[Name, Name]
-    """Model -> its content version."""
+    models: dict[Name, Version]
+    """Model -> its version."""
     load: Pong
     """Telemetry of the edge and its cloud, as after a ping."""
     stopping: bool = False

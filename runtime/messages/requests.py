@@ -15,6 +15,7 @@ from drlctl.runtime.messages.common import (
     Reused,
     Status,
     Tier,
+    Version,
     check_not_negative,
     check_request_id,
     check_tenant,
@@ -78,6 +79,8 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Largest structural similarity (SSIM) between the picture and what can be rebuilt of it from the data that leave the device."""
     with_output: bool = False
     """Send the exit's output (a generator's picture, a classifier's logits) as a tensor behind the Outcome."""
+    version: Version = ""
+    """Version of the model for which the client prepares the input and reads the answer; empty: any. A device with another refuses."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -120,6 +123,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     client: int = 0
     """The sender's number of the client whose request it is. Sender, client and request id together identify a request; answers
     repeat the last two."""
+    version: Version = ""
+    """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)

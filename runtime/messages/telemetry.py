@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, NotNegative, Tier
+from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, NotNegative, Tier, Version
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +35,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Variants in memory, as `model/variant`: the weights and at least one segment."""
     pace: NotNegative = 0.0
     """Recent duration of computations relative to the expected one; 0 if unknown (runtime/protocol/admission.py)."""
+    versions: dict[str, Version] = {}
+    """Model -> its version on this node."""
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,6 +146,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     model's predictor (runtime/inference/difficulty.py); empty on a device without a predictor."""
     job: JobView | None = None
     """The training job that runs beside the requests; None if there is none."""
+    version: Version = ""
+    """The device's version of the model."""
 
     def __post_init__(self) -> None:
         if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):

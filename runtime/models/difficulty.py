@@ -14,7 +14,6 @@ from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidInput, InvalidPredictor
 from drlctl.runtime.inference.binomial import roc_auc
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.difficulty import (
     DifficultyCard,
     DifficultyPredictor,
@@ -70,9 +69,7 @@ def fit_difficulty(directory: Path) -> FittedDifficulty:
             fitted.append(fit_exit(features["validation"], wrong["validation"][exit], seed=exit))
             num_errors = int(wrong["validation"][exit].sum())
             exits.append(_exit_difficulty(variant, exit, num_errors, fitted[-1], features["test"], wrong["test"][exit]))
-    card = DifficultyCard(
-        model=manifest.model, version=content_version(manifest), num_samples=len(features["validation"]), exits=tuple(exits)
-    )
+    card = DifficultyCard(model=manifest.model, version=manifest.version, num_samples=len(features["validation"]), exits=tuple(exits))
     predictor = DifficultyPredictor(card=card, models=tuple(one.model for one in fitted))
     save_difficulty(predictor, directory / DIFFICULTY_NAME)
     held_out = [one.held_out for one in fitted if one.predicted]
@@ -97,8 +94,8 @@ def read_difficulty(directory: Path) -> DifficultyPredictor:
     """Load the predictor of a model.  Raises InvalidPredictor if it is missing or was fitted to other weights."""
     path = directory / DIFFICULTY_NAME
     predictor, manifest = load_difficulty(path), load_manifest(directory)
-    if predictor.card.version != content_version(manifest):
-        raise InvalidPredictor(f"{path} was fitted to other weights of {manifest.model!r}; fit it again with `drlctl profile`")
+    if predictor.card.version != manifest.version:
+        raise InvalidPredictor(f"{path} was fitted to another version of {manifest.model!r}; fit it again with `drlctl profile`")
     return predictor
 
 

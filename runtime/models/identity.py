@@ -1,4 +1,7 @@
-"""Cache keys of built models: hashes of the specification and of the code that builds it."""
+"""Keys of builds: hashes of the specification and of the code that builds it.
+
+A model of the zoo is found by its key.  The user's own are found by name (registry.py), so they stay when the code changes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies of a user's weights, ONNX files and examples in the cache.  Each file's name is the SHA-256 of its content."""
+"""Copies of a user's weights, ONNX files and examples, beside the user's models.  Each file's name is the SHA-256 of its content."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from safetensors.torch import load as load_state
 from safetensors.torch import save as save_state
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import models_dir, write_atomically
 from drlctl.runtime.models.datasets.arrays import read_arrays
 from drlctl.runtime.models.imported_graph import read_graph
+from drlctl.runtime.models.registry import IMPORTED
 
 _NESTED = ("state_dict", "model_state_dict", "model", "ema")
 """Keys under which checkpoints of common training programs have the state dict."""
@@ -61,7 +62,7 @@ def _tensors(state: object, path: Path) -> dict[str, torch.Tensor]:
 
 
 def _keep(data: bytes, suffix: str, cache: Path | None) -> Path:
-    path = (cache or cache_dir()) / "imported" / f"{hashlib.sha256(data).hexdigest()}{suffix}"
+    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(data).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, data)
     return path

@@ -1,36 +1,81 @@
-"""The registry of model specifications: those of the zoo, and the user's own, which are JSON files in the cache."""
+"""The registry of models: those of the zoo, and the user's own in `models_dir()`.
+
+    NAME.model.json   the folder to which the name points, and the specification from which it was built
+    NAME-KEY/         a built model, which needs no other file; earlier versions stay until the model is removed
+    imported/         the files that specifications name
+
+A specification names code to import.  So it is no part of a model's folder, and a model that was added as a folder has none.
+"""
 
 from __future__ import annotations
 
 import importlib
+import shutil
 from pathlib import Path
 
 import msgspec
 
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, MissingExtra, UnknownModel, unknown_name
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import models_dir, read_json, write_json
+from drlctl.runtime.models.folders import cached_models, check_whole, copy_folder, folders_of, is_whole
 from drlctl.runtime.models.recipes import RECIPES, Recipe
 from drlctl.runtime.models.zoo import NAME_PATTERN, ZOO, ModelSpec
 
-_SUFFIX = ".spec.json"
+IMPORTED = "imported"
+_SUFFIX = ".model.json"
+_CACHED_SUFFIX = ".spec.json"
+"""Of specifications that an earlier drlctl left in the cache.  Their models are taken over at the first use."""
+
+
+class _Entry(msgspec.Struct, frozen=True, kw_only=True):
+    """The file of a name."""
+
+    folder: str = ""
+    """Name of the model's folder; empty if it is not built yet."""
+    spec: object = None
+    """It is decoded only when needed, so that a model stays usable if a later drlctl has other specifications."""
+
+
+def find_folder(name: str, cache: Path | None = None) -> Path | None:
+    """The folder to which one of the user's names points; None if there is none.  Raises UnknownModel like `check_whole`."""
+    entry = _entry(name, cache)
+    if entry is None or not entry.folder:
+        return None
+    folder = models_dir(cache) / entry.folder
+    if not folder.exists():
+        return None
+    check_whole(folder)
+    return folder
 
 
 def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     """The specification of a model.  One with a recipe is registered at the first use.
 
-    Raises UnknownModel for a name that is unknown, and for a recipe InvalidDataset or InvalidModel if its files are missing.
+    Raises UnknownModel for a name that is unknown or has none, and for a recipe InvalidDataset or InvalidModel if its files are missing.
     """
+    if name in RECIPES and _entry(name, cache) is None:
+        register(_from_recipe(RECIPES[name]), cache)
+    spec = known_spec(name, cache)
+    if spec is not None:
+        return spec
+    if name not in names(cache):
+        raise UnknownModel(unknown_name("model", name, names(cache)))
+    raise UnknownModel(
+        f"{name!r} cannot be built or changed here, because it was added as a folder or by another drlctl;"
+        " add it again with `drlctl models add`, or do this on the host that built it"
+    )
+
+
+def known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
+    """The specification of a model; None if it has none that this drlctl can read."""
     if name in ZOO:
         return ZOO[name]
-    path = _path(name, cache)
-    if name in RECIPES and not path.is_file():
-        register(_from_recipe(RECIPES[name]), cache)
-    if NAME_PATTERN.fullmatch(name) is None or not path.is_file():
-        raise UnknownModel(unknown_name("model", name, names(cache)))
+    entry = _entry(name, cache)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=ModelSpec)
-    except (OSError, msgspec.MsgspecError, InvalidConfig) as exc:
-        raise UnknownModel(f"{path} is not a model's specification: {exc}; write it again with `drlctl models build`") from exc
+        return msgspec.convert(entry.spec, ModelSpec) if entry is not None else None
+    except (msgspec.MsgspecError, InvalidConfig):
+        return None
 
 
 def _from_recipe(recipe: Recipe) -> ModelSpec:
@@ -46,14 +91,46 @@ def _from_recipe(recipe: Recipe) -> ModelSpec:
 
 def names(cache: Path | None = None) -> list[str]:
     """Names of all models: those of the zoo, then the user's own, each sorted."""
-    own = (path.name.removesuffix(_SUFFIX) for path in _folder(cache).glob(f"[!.]*{_SUFFIX}"))
-    return [*sorted(ZOO), *sorted(set(own) - set(ZOO))]
+    own = {path.name.removesuffix(_SUFFIX) for path in models_dir(cache).glob(f"[!.]*{_SUFFIX}")}
+    own |= {path.name.removesuffix(_CACHED_SUFFIX) for path in cached_models(cache).glob(f"[!.]*{_CACHED_SUFFIX}")}
+    return [*sorted(ZOO), *sorted(own - set(ZOO))]
 
 
-def register(spec: ModelSpec, cache: Path | None = None) -> None:
-    """Store a specification under its name, and replace an earlier one.  Raises InvalidConfig for a name of the zoo."""
+def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = None) -> None:
+    """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `models_dir()`, if any.
+
+    Raises InvalidConfig for a name of the zoo.
+    """
     check_name(spec.name)
-    write_atomically(_path(spec.name, cache), msgspec.json.format(msgspec.json.encode(spec), indent=2) + b"\n")
+    write_json(_path(spec.name, cache), _Entry(folder=folder.name if folder is not None else "", spec=spec))
+
+
+def add_folder(source: Path, cache: Path | None = None) -> Path:
+    """Copy a built model, and let its name point to the copy.  A build of a zoo model then replaces this host's own.
+
+    Raises UnknownModel like `copy_folder`.
+    """
+    folder = copy_folder(source, models_dir(cache))
+    write_json(_path(load_manifest(folder).model, cache), _Entry(folder=folder.name))
+    return folder
+
+
+def remove(name: str, cache: Path | None = None) -> None:
+    """Remove one of the user's models with all its folders, and the imported files that no model needs.  Raises UnknownModel."""
+    if name not in names(cache):
+        raise UnknownModel(unknown_name("model", name, names(cache)))
+    if name in ZOO and not _path(name, cache).exists():
+        raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
+    _path(name, cache).unlink(missing_ok=True)
+    _cached_path(name, cache).unlink(missing_ok=True)
+    parent = models_dir(cache)
+    earlier = folders_of(cached_models(cache), name) if name not in ZOO else []
+    for folder in {*folders_of(parent, name), *earlier}:
+        shutil.rmtree(folder)
+    entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))
+    for path in (parent / IMPORTED).glob("[!.]*"):
+        if path.name.encode() not in entries:
+            path.unlink()
 
 
 def check_name(name: str) -> None:
@@ -62,9 +139,31 @@ def check_name(name: str) -> None:
         raise InvalidConfig(f"{name!r} is the name of a model that comes with drlctl; choose another one with --name")
 
 
-def _folder(cache: Path | None) -> Path:
-    return (cache or cache_dir()) / "models"
+def _entry(name: str, cache: Path | None) -> _Entry | None:
+    if NAME_PATTERN.fullmatch(name) is None:
+        return None
+    if not _path(name, cache).is_file():
+        return _take_over(name, cache) if _cached_path(name, cache).is_file() else None
+    return read_json(_path(name, cache), _Entry, "the entry of a model", error=UnknownModel, fix="add the model again")
+
+
+def _take_over(name: str, cache: Path | None) -> _Entry:
+    """Copy a model that an earlier drlctl left in the cache.  That drlctl did not record which build the name means."""
+    spec = read_json(_cached_path(name, cache), object, "a model's specification", error=UnknownModel, fix="add the model again")
+    builds = [folder for folder in folders_of(cached_models(cache), name) if is_whole(folder)]
+    if len({load_manifest(folder).version for folder in builds}) > 1:
+        raise UnknownModel(
+            f"an earlier drlctl left several versions of {name!r}; choose one with `drlctl models add FOLDER`."
+            f" The newest is last: {', '.join(map(str, builds))}"
+        )
+    entry = _Entry(folder=copy_folder(builds[-1], models_dir(cache)).name if builds else "", spec=spec)
+    write_json(_path(name, cache), entry)
+    return entry
 
 
 def _path(name: str, cache: Path | None) -> Path:
-    return _folder(cache) / f"{name}{_SUFFIX}"
+    return models_dir(cache) / f"{name}{_SUFFIX}"
+
+
+def _cached_path(name: str, cache: Path | None) -> Path:
+    return cached_models(cache) / f"{name}{_CACHED_SUFFIX}"

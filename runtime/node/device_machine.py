@@ -219,22 +219,28 @@ class DeviceMachine(NodeMachine):
 
     def _check_submit(self, submit: Submit, payload: Payload) -> None:
         manifest = self.models.find(submit.model)
+        if submit.version and submit.version != manifest.version:
+            raise InvalidInput(
+                f"the device has version {manifest.version} of {submit.model}, but the client expects {submit.version};"
+                " connect again to use the device's version"
+            )
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
         if self.identity.tenancy.lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY:
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
         if submit.decision is not None:
-            self._check_decision(submit.decision, self._max_similarity(submit))
+            self._check_decision(submit.decision, submit.model, self._max_similarity(submit))
 
     def _max_similarity(self, submit: Submit) -> float:
         tenancy = self.identity.tenancy
         lane = tenancy.lane(submit.tenant)
         return min([submit.max_similarity, *(tenant.max_similarity for tenant in tenancy.tenants if tenant.name == lane)])
 
-    def _check_decision(self, decision: Decision, max_similarity: float) -> None:
-        """Raise InvalidInput if the model cannot carry out the decision, or if it sends more than the request allows."""
-        manifest = self.models.check(decision)
+    def _check_decision(self, decision: Decision, model: str, max_similarity: float) -> None:
+        """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
+        manifest = self.models.find(model)
+        manifest.check(decision)
         similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
         if similarity > max_similarity:
             raise InvalidDecision(
@@ -337,7 +343,7 @@ class DeviceMachine(NodeMachine):
             self.counters["late_decisions"] += 1
             return []
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             return self._fall_back(request_id, at_s)
@@ -355,7 +361,7 @@ class DeviceMachine(NodeMachine):
         alone, decide = self._device_only[task.model], self._fallbacks.get(task.model)
         decision = decide(observation) if decide is not None and task.num_losses < 2 else alone
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             decision = alone
@@ -467,6 +473,7 @@ class DeviceMachine(NodeMachine):
             max_similarity=task.max_similarity,
             difficulty=task.difficulty,
             job=job,
+            version=self.models.versions[task.model],
         )
 
     def _job_view(self, at_s: float) -> JobView | None:
@@ -495,6 +502,10 @@ class DeviceMachine(NodeMachine):
         known: dict[str, NodeTelemetry] = {node.tier: node for node in self.telemetry(at_s)}
         for tier in self._avoided(task, at_s):
             known.pop(tier, None)
+        other = self._up.other_version(self.models.find(task.model), with_cloud=True) if self._up is not None else None
+        if other is not None:
+            known.pop(other.tier, None)
+            known.pop("cloud", None)  # the way to the cloud leads through the edge
         device, edge, cloud = (_node_view(known[tier], own[index]) if tier in known else UNKNOWN_NODE for index, tier in enumerate(TIERS))
         return device, edge, cloud
 

@@ -112,12 +112,17 @@ class EdgeMachine(NodeMachine):
 
     def _faster_neighbour(self, task: Task, decision: Decision, at_s: float) -> bytes | None:
         """The neighbour to which this node's stages of the request should be offloaded; None to compute them here."""
-        start, stop = self.models.of(decision).stage_range(decision, self.identity.tier)
+        manifest = self.models.of(decision)
+        start, stop = manifest.stage_range(decision, self.identity.tier)
         if self._handover is None or start == stop or task.handed_over or at_s >= task.expires_at_s:
             return None
         expected_s, lane = self._scheduler.expected_s(decision), self.identity.tenancy.lane(task.tenant)
         here_s = self._scheduler.expected_wait_s(task.tenant, at_s) + expected_s
-        there_s = {name: neighbour.finish_s(task.payload, expected_s, lane, at_s) for name, neighbour in self._neighbours.items()}
+        there_s = {
+            name: neighbour.finish_s(task.payload, expected_s, lane, at_s)
+            for name, neighbour in self._neighbours.items()
+            if neighbour.connection.other_version(manifest, with_cloud=stop < manifest.end(decision)) is None
+        }
         return choose(here_s, there_s, self._handover.margin_s)
 
     def _hand_over(self, task: Task, decision: Decision, name: bytes, at_s: float) -> list[Instruction]:
@@ -131,6 +136,7 @@ class EdgeMachine(NodeMachine):
             tenant=task.tenant,
             fresh=task.fresh,
             handed_over=True,
+            version=self.models.versions[decision.model],
         )
         send, sent_bytes = self._neighbours[name].offload(task.request_id, work, task.payload, self._scheduler.expected_s(decision), at_s)
         task.handover = Handover(neighbour=name, begun_at_s=at_s, sent_bytes=sent_bytes)

@@ -11,6 +11,8 @@ With a cache: Work --Ack--> Inspect --Inspected--> [cached] --> Result down, els
 If segments are not in memory: ... --Load--> Loaded --> [queue] as above (loading.py).
 
 Requests are identified by peer, the peer's client and request id, combined into one number, the local id (runtime/messages/common.py).
+A node with another version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
+telemetry. Work carries the version too, because a node may have restarted since its last report.
 Before each event, requests whose deadline has passed fail, so that an answer after the deadline is always late.
 """
 
@@ -88,7 +90,7 @@ from drlctl.runtime.protocol.events import (
     TrainerDone,
     Undelivered,
 )
-from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
 from drlctl.runtime.protocol.load_queue import LoadQueue
 from drlctl.runtime.protocol.loading import Waiting
 from drlctl.runtime.protocol.measurements import Measurements
@@ -331,6 +333,11 @@ class NodeMachine:
             fresh=work.fresh,
             handed_over=work.handed_over,
         )
+        own = self.models.versions.get(work.decision.model)
+        if work.version and own and work.version != own:
+            self.counters["other_version"] += 1
+            text = other_version_text(f"the {self.identity.tier}", work.decision.model, own, work.version)
+            return [self._failure_down(task, "peer_lost", text, event.at_s)]
         try:
             self._check_work(work.decision, work.stage, event.payload)
         except InvalidInput as exc:
@@ -469,6 +476,12 @@ class NodeMachine:
     def _pass_up(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> list[Instruction]:
         if self._up is None or not self._up.takes_work(at_s):
             return self._lose(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}", at_s)
+        manifest = self.models.of(decision)
+        other = self._up.other_version(manifest, with_cloud=decision.cuts[1] < manifest.end(decision))
+        if other is not None:
+            self.counters["other_version"] += 1
+            text = other_version_text(f"the {other.tier}", manifest.model, other.versions[manifest.model], manifest.version)
+            return self._lose(task, text, at_s)
         if self.identity.tenancy.admission:
             refusal = self._late_on_link(task, decision, payload, self._up, at_s)
             if refusal is not None:
@@ -482,6 +495,7 @@ class NodeMachine:
             tenant=task.tenant,
             fresh=task.fresh,
             handed_over=task.handed_over,
+            version=manifest.version,
         )
         send, task.sent_bytes, sending_s = self._up.payload(task.request_id, work, payload, at_s)
         task.sending_s = sending_s if sending_s is not None else task.sent_bytes / self._up.estimator.rate_bytes_per_s

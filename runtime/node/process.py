@@ -33,7 +33,6 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
@@ -81,7 +80,7 @@ from drlctl.runtime.protocol.events import (
     UseControllers,
     UseEdges,
 )
-from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.identity import ForOneVersion, HostedModels, Identity
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.streams import Streams
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
@@ -218,8 +217,9 @@ def build_machine(
             handover=tier.handover,
             trusts=_trust(config),
         )
-    versions = {manifest.model: content_version(manifest) for manifest in models}
-    edges = EdgeChoice(config.name, versions, config.above, _trust(config), discovers=config.discover)
+    if isinstance(fallback, ForOneVersion):
+        fallback.check_version(models.find(models.names[0]))
+    edges = EdgeChoice(config.name, models.versions, config.above, _trust(config), discovers=config.discover)
     return (DeviceMachine if upstream is None else partial(RoamingDevice, edges))(
         identity,
         models,

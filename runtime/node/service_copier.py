@@ -13,7 +13,6 @@ from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.errors import DrlctlError, InvalidModel, MalformedMessage, PeerLost
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.batch_cost import fixed_fractions
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.cache.pages import read_page
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import CachePage, CacheQuery, Message, Offer
@@ -64,8 +63,11 @@ class ServiceCopier(JobThread[CopyService, Copied]):
     def _copy_model(self, session: Session, model: str, offer: Offer) -> ModelCopied:
         store, known = self._provision.store, self._provision.engines.get(model)
         manifest, file = fetch_manifest(session, model, store)
-        if known is not None and content_version(known.manifest) != content_version(manifest):
-            raise InvalidModel(f"it serves another version of {model}; start it with the same files as the old edge, or without this model")
+        if known is not None and known.manifest.version != manifest.version:
+            raise InvalidModel(
+                f"it serves another version of {model}, {known.manifest.version}, and the old edge {manifest.version};"
+                " start it with the same files as the old edge, or without this model"
+            )
         segments = all_segments(manifest, "edge")
         missing = {one.sha256: one.num_bytes for segment in segments for one in files_of(manifest, segment) if not store.has(one.sha256)}
         fetch_segments(session, manifest, segments, store)

@@ -82,7 +82,7 @@ def _mean_bytes(engine: Engine, variant: str, codec: str, cut: int, samples: Seq
     manifest = engine.manifest
     exit = len(manifest.exit_ends) - 1
     decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit, codec=codec)
-    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1)
+    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
     return round(float(np.mean([num_bytes(seal(work, pack(sample, codec))) for sample in samples])))
 
 

@@ -239,6 +239,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     schema: int = SCHEMA
     model: str
+    model_version: str = ""
+    """`Manifest.version` at the measurement. Empty: not checked, as for tables and the profiles that come with drlctl."""
     scenario: str
     """The scenario during the measurement."""
     scenario_digest: str

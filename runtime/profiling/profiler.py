@@ -98,6 +98,7 @@ def measure_profile(
             variants[variant] = msgspec.structs.replace(info, codecs=profile_codecs(engine, model_dir, variant, info, names))
     return Profile(
         model=manifest.model,
+        model_version=manifest.version,
         scenario=scenario,
         scenario_digest=scenario_digest,
         measured_on=platform.node(),
@@ -169,7 +170,8 @@ def _work_bytes(manifest: Manifest, variant: str, cut: int) -> int:
     exit = len(manifest.exit_ends) - 1
     decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit)
     tensors = [np.zeros(spec.shape, dtype=spec.dtype) for spec in manifest.variants[variant].cuts[cut]]
-    return num_bytes(to_frames(Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1), tensors))
+    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
+    return num_bytes(to_frames(work, tensors))
 
 
 def _result_bytes(manifest: Manifest) -> int:

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import NOBODY, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
 from drlctl.runtime.protocol.admission import CURRENT_S, Lag
 from drlctl.runtime.protocol.clients import Client
@@ -340,6 +341,13 @@ class Connection:
             age_s = max(0.0, at_s - acknowledged_at_s) + self.estimator.delay_s
             nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
         return tuple(nodes)
+
+    def other_version(self, manifest: Manifest, *, with_cloud: bool) -> NodeTelemetry | None:
+        """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
+        for node in self._nodes:
+            if node.versions.get(manifest.model, manifest.version) != manifest.version and (with_cloud or node.tier != "cloud"):
+                return node
+        return None
 
     @property
     def delays_s(self) -> tuple[float, ...]:

@@ -50,7 +50,7 @@ class Edge:
 
 
 class EdgeChoice:
-    """The edges of the device `name`. `versions`: its models -> their content versions.
+    """The edges of the device `name`. `versions`: its models -> their versions.
 
     `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may send data to another address.
     A single listed edge of a device that `discovers` no others is used whatever it offers.
@@ -198,6 +198,7 @@ class EdgeChoice:
                 address=edge.address.decode(),
                 name=edge.offer.name if edge.offer is not None else "",
                 state="in use" if edge.address == in_use else self._state(edge),
+                versions=edge.offer.models if edge.offer is not None and edge.answers else {},
             )
             for edge in self._edges.values()
         )

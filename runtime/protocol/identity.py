@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -36,6 +37,22 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Random digits that tell this process from all others; empty: its name does."""
 
 
+@runtime_checkable
+class ForOneVersion(Protocol):
+    """A fallback that was made for one version of its model."""
+
+    def check_version(self, manifest: Manifest) -> None:
+        """Raise InvalidInput for another version."""
+
+
+def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
+    """The message about a node with another version of a model. `holder`: that node, such as "the edge"."""
+    return (
+        f"{holder} has version {got} of {model}, expected {expected}; copy one folder of the model to all hosts,"
+        " give it to --model-dir or `drlctl models add`, and restart the nodes"
+    )
+
+
 class HostedModels:
     """The manifests of a node's models by name. Raises InvalidConfig for none, or for two with the same name."""
 
@@ -44,6 +61,8 @@ class HostedModels:
         if not manifests or len(self._manifests) != len(manifests):
             got = ", ".join(manifest.model for manifest in manifests) or "none"
             raise InvalidConfig(f"a node needs at least one model, and different names for all; got {got}")
+        self.versions = {manifest.model: manifest.version for manifest in manifests}
+        """Model -> its version."""
 
     def __iter__(self) -> Iterator[Manifest]:
         return iter(self._manifests.values())
@@ -51,6 +70,7 @@ class HostedModels:
     def add(self, manifest: Manifest) -> None:
         """Serve a further model."""
         self._manifests[manifest.model] = manifest
+        self.versions[manifest.model] = manifest.version
 
     @property
     def names(self) -> tuple[str, ...]:

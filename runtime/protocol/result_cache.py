@@ -14,7 +14,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, content_version, question_of
+from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, question_of
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
@@ -43,8 +43,6 @@ class RequestCache:
     def __init__(self, config: CacheConfig | None, models: HostedModels) -> None:
         self._models = models
         self._cache = ResultCache(config) if config is not None else None
-        self.versions: dict[str, str] = {}
-        """Model -> its content version."""
         self._by_similarity = config is not None and config.max_distance is not None
         self._sketchers: dict[str, Sketcher] = {}
         for manifest in models:
@@ -52,7 +50,6 @@ class RequestCache:
 
     def add(self, manifest: Manifest) -> None:
         """Cache the answers of this model too."""
-        self.versions[manifest.model] = content_version(manifest)
         if self._by_similarity:
             self._sketchers[manifest.model] = Sketcher(manifest.inputs)
 
@@ -81,8 +78,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
-        manifest, version = self._models.of(decision), self.versions[decision.model]
-        task.question = question_of(manifest, decision, tenant=task.tenant, stage=stage, version=version)
+        task.question = question_of(self._models.of(decision), decision, tenant=task.tenant, stage=stage)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
             return None
@@ -110,7 +106,7 @@ class RequestCache:
     def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
         question, key = stored.question, stored.key
-        if self._cache is None or self.versions.get(question.model) != question.version or len(stored.tensors) < 2:
+        if self._cache is None or self._models.versions.get(question.model) != question.version or len(stored.tensors) < 2:
             return False
         *answer, exit = stored.tensors
         if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not self._fits(question.model, answer):

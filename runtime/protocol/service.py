@@ -94,7 +94,7 @@ class Service:
             request_id=request_id,
             name=name,
             instance=self._identity.instance or name,
-            models=self._cache.versions,
+            models=self._models.versions,
             load=self._reporter.pong(0, at_s),
             stopping=is_stopping,
             moved_to=self.moved_to,

@@ -47,6 +47,7 @@ class StatusReporter:
             tenants=self._scheduler.backlogs(),
             loaded=self._distribution.loaded,
             pace=self._scheduler.pace.least(at_s),
+            versions=self._models.versions,
         )
         return (own, *(self._up.telemetry(at_s) if self._up is not None else ()))
 

@@ -123,10 +123,28 @@ class Session:
         return outcome, tensors[0] if tensors else None
 
     def infer_tensors(
-        self, model: str, tensors: Sequence[np.ndarray], deadline_s: float, decision: Decision | None = None, *, fresh: bool = False
+        self,
+        model: str,
+        tensors: Sequence[np.ndarray],
+        deadline_s: float,
+        decision: Decision | None = None,
+        *,
+        fresh: bool = False,
+        version: str = "",
     ) -> tuple[Outcome, list[np.ndarray]]:
-        """Like `infer_output`, for a model with several inputs, or with an answer of several tensors. Both are in the manifest's order."""
-        submit = Submit(request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, fresh=fresh, with_output=True)
+        """Like `infer_output`, for a model with several inputs, or with an answer of several tensors. Both are in the manifest's order.
+
+        `version` as in Submit.
+        """
+        submit = Submit(
+            request_id=next(self._ids),
+            model=model,
+            deadline_s=deadline_s,
+            decision=decision,
+            fresh=fresh,
+            with_output=True,
+            version=version,
+        )
         return self._submit(submit, *tensors)
 
     def repeat(self, submit: Submit, tensors: Sequence[np.ndarray], gaps_s: Iterable[float]) -> Iterator[Outcome]:

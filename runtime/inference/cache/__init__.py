@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher, fingerprint
-from drlctl.runtime.inference.cache.key import Question, content_version, question_of
+from drlctl.runtime.inference.cache.key import Question, question_of
 from drlctl.runtime.inference.cache.lru import CacheCounters
 from drlctl.runtime.inference.cache.results import CacheConfig, Hit, ResultCache
 
@@ -15,7 +15,6 @@ __all__ = [
     "Question",
     "ResultCache",
     "Sketcher",
-    "content_version",
     "fingerprint",
     "question_of",
 ]

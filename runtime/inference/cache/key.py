@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -19,7 +17,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     tenant: str
     model: str
     version: str
-    """Content version of the model (`content_version`)."""
+    """`Manifest.version`."""
     variant: str
     exit: int
     stage: int = 0
@@ -41,21 +39,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
 
 
-def content_version(manifest: Manifest) -> str:
-    """SHA-256 of everything in a model that affects its answers: segments, weights and exit thresholds."""
-    content = {
-        name: (
-            {key: file.sha256 for key, file in info.segments.items()},
-            info.weights.sha256 if info.weights is not None else "",
-            info.exit_thresholds,
-        )
-        for name, info in manifest.variants.items()
-    }
-    return hashlib.sha256(msgspec.json.encode(content, order="deterministic")).hexdigest()
-
-
-def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, version: str | None = None) -> Question:
-    """The question for the tensors of cut `stage` under a decision. `version`: the content version, if it is known already.
+def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0) -> Question:
+    """The question for the tensors of cut `stage` under a decision.
 
     Raises UnknownModel for an exit or a variant that the model does not have.
     """
@@ -64,7 +49,7 @@ def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: i
     return Question(
         tenant=tenant,
         model=manifest.model,
-        version=version or content_version(manifest),
+        version=manifest.version,
         variant=decision.variant,
         exit=decision.exit,
         stage=stage,

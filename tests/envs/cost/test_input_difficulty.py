@@ -15,7 +15,7 @@ from drlctl.envs.cost.catalogue import build_catalogue, sample_states
 from drlctl.envs.cost.input_difficulty import error_given
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, DIFFICULTY_SCHEMA, SCHEMA, Encoder, schema_of
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, Encoder, schema_of
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import Decision
@@ -174,8 +174,7 @@ def test_an_empty_field_is_not_written() -> None:
 
 def test_the_feature_digest_depends_on_predictions() -> None:
     """The feature digest depends on whether errors are predicted."""
-    assert (schema_of(OFF), schema_of(ON)) == (SCHEMA, DIFFICULTY_SCHEMA)
-    assert SCHEMA != DIFFICULTY_SCHEMA
+    assert (schema_of(OFF), schema_of(ON)) == (SCHEMA, f"{SCHEMA}+difficulty")
 
 
 def test_predictions_survive_the_conversion_to_arrays() -> None:

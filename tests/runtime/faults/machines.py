@@ -11,7 +11,7 @@ import numpy as np
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.inference.cache import CacheConfig, content_version
+from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Tier, UpdateHeader
 from drlctl.runtime.node.device_machine import DeviceMachine
@@ -89,7 +89,7 @@ def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, 
 
 def choice(listed: tuple[str, ...], trusts: Callable[[str], bool]) -> EdgeChoice:
     """The edges of a device."""
-    return EdgeChoice("device", {"tiny": content_version(tiny_manifest())}, listed, trusts)
+    return EdgeChoice("device", {"tiny": tiny_manifest().version}, listed, trusts)
 
 
 def device(*, reuses: bool = False, edges: EdgeChoice | None = None) -> DeviceMachine:

@@ -13,7 +13,6 @@ import numpy as np
 from msgspec import inspect
 
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.messages import FitJob, Message, Submit, Work
 from tests.runtime.faults.machines import EDGES
 from tests.runtime.protocol_helpers import decision, features, image, tiny_manifest
@@ -78,7 +77,7 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
         case inspect.TupleType(item_types=items):
             return tuple(_value(item, "", rng) for item in items)
         case inspect.DictType() if name == "models" and rng.random() < 0.8:
-            return {"tiny": content_version(tiny_manifest())}
+            return {"tiny": tiny_manifest().version}
         case inspect.DictType(key_type=key, value_type=item):
             return {_value(key, "", rng): _value(item, "", rng) for _ in range(rng.randrange(3))}
         case inspect.Metadata(type=inner):

@@ -13,7 +13,6 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples, load
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import InvalidInput, InvalidPredictor
 from drlctl.runtime.inference.binomial import brier
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.difficulty import from_levels, save_difficulty
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, ensure_difficulty, fit_difficulty, read_difficulty, supports_difficulty
 from drlctl.runtime.models.measure import write_manifest
@@ -36,7 +35,7 @@ def test_predictions_for_digits_are_calibrated(directory: Path) -> None:
     """
     fitted = fit_difficulty(directory)
     card, manifest = fitted.predictor.card, load_manifest(directory)
-    assert (card.model, card.version) == (manifest.model, content_version(manifest))
+    assert (card.model, card.version) == (manifest.model, manifest.version)
     assert [(exit.variant, exit.exit) for exit in card.exits] == [(name, exit) for name in manifest.variants for exit in range(3)]
     for exit in card.exits:
         assert exit.log_loss < 1.05 * exit.base_log_loss if exit.predicted else exit.log_loss == exit.base_log_loss

@@ -9,7 +9,7 @@ import pytest
 
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidInput, UnknownModel
-from drlctl.runtime.inference.cache import content_version, question_of
+from drlctl.runtime.inference.cache import question_of
 from drlctl.runtime.inference.cache.key import lossy_cuts_of
 from drlctl.runtime.messages import Decision
 
@@ -26,9 +26,9 @@ def test_another_build_is_another_version(manifest: Manifest) -> None:
     name, file = next(iter(info.segments.items()))
     changed = msgspec.structs.replace(info, segments={**info.segments, name: msgspec.structs.replace(file, sha256="0" * 64)})
     slower = msgspec.structs.replace(info, stage_reference_s=tuple(2 * s for s in info.stage_reference_s))
-    version = content_version(manifest)
-    assert content_version(msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": changed})) != version
-    assert content_version(msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": slower})) == version
+    version = manifest.version
+    assert msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": changed}).version != version
+    assert msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": slower}).version == version
 
 
 def test_unknown_exits_and_stages_are_refused(manifest: Manifest) -> None:
@@ -45,9 +45,9 @@ def test_other_weights_or_thresholds_are_another_version(manifest: Manifest) -> 
     info = manifest.variants["fp32"]
     assert info.weights is not None
     weights = msgspec.structs.replace(info.weights, sha256="0" * 64)
-    versions = {content_version(manifest)}
+    versions = {manifest.version}
     for changed in (msgspec.structs.replace(info, weights=weights), msgspec.structs.replace(info, exit_thresholds=(0.1, 0.1))):
-        versions.add(content_version(msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": changed})))
+        versions.add(msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": changed}).version)
     assert len(versions) == 3
 
 

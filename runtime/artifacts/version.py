@@ -1,0 +1,44 @@
+"""The version of a model: a hash of everything in its manifest that decides the answers."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+
+import msgspec
+
+NOT_IN_VERSION = frozenset({
+    "format", "built_on", "dataset",
+    "stage_reference_s", "head_reference_s", "decode_s", "decode_s_per_byte",
+    "accuracy", "mean_score", "exit_shares", "reconstruction_ssim",
+    "size_bytes", "num_parameters", "flops",
+})  # fmt: skip
+"""Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count."""
+VERSION_DIGITS = 16
+
+
+def version_of(manifest: msgspec.Struct) -> str:
+    """The first digits of the SHA-256 of a manifest. Fields with their default are left out, so a new field changes no version."""
+    return hashlib.sha256(msgspec.json.encode(_counted(manifest), order="deterministic")).hexdigest()[:VERSION_DIGITS]
+
+
+def _counted(value: object) -> object:
+    """The part of a value that counts for the version, as plain data."""
+    if isinstance(value, msgspec.Struct):
+        defaults = _defaults(value.__class__)
+        fields = {name: _counted(getattr(value, name)) for name in value.__struct_fields__ if name not in NOT_IN_VERSION}
+        return {name: field for name, field in fields.items() if field != defaults[name]}
+    if isinstance(value, dict):
+        return {key: _counted(item) for key, item in value.items()}
+    if isinstance(value, tuple | list):
+        return [_counted(item) for item in value]
+    return value
+
+
+@functools.cache
+def _defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
+    """Field -> its default, as `_counted` gives it; NODEFAULT for a required field."""
+    return {
+        field.name: _counted(field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        for field in msgspec.structs.fields(kind)
+    }

@@ -1,0 +1,104 @@
+"""Folders of built models: name, check, write and copy them."""
+
+from __future__ import annotations
+
+import glob
+import os
+import shutil
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+
+from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
+from drlctl.runtime.artifacts.store import manifest_file, stored_files
+from drlctl.runtime.errors import UnknownModel
+from drlctl.runtime.files import below, cache_dir, locked
+from drlctl.runtime.models.zoo import NAME_PATTERN
+
+KEY_DIGITS = 16
+
+
+def cached_models(cache: Path | None = None) -> Path:
+    """The folder of the models in the cache (default: `cache_dir()`)."""
+    return (cache or cache_dir()) / "models"
+
+
+def folder_in(parent: Path, name: str, key: str) -> Path:
+    """The folder of one build of a model.  `key`: a hash that tells it from other builds."""
+    return parent / f"{name}-{key[:KEY_DIGITS]}"
+
+
+def folders_of(parent: Path, name: str) -> list[Path]:
+    """The folders of all builds of a model, the newest last."""
+    return sorted(parent.glob(f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"), key=os.path.getmtime)
+
+
+def check_whole(folder: Path) -> None:
+    """Raise UnknownModel unless the manifest can be read, and all files are in the folder and have their sizes."""
+    _regular(folder, MANIFEST_NAME)
+    for file in stored_files(load_manifest(folder)):
+        if _regular(folder, file.path).stat().st_size != file.num_bytes:
+            raise _damaged(folder, file.path)
+    if not zipfile.is_zipfile(_regular(folder, EXAMPLES_NAME)):
+        raise _damaged(folder, EXAMPLES_NAME)
+
+
+def is_whole(folder: Path) -> bool:
+    """Whether `check_whole` finds no fault, such as one that a crash has left."""
+    try:
+        check_whole(folder)
+    except UnknownModel:
+        return False
+    return True
+
+
+def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
+    """Unless the folder is whole, let `write` fill an empty one, and rename that.  One process writes, and the others wait."""
+    if is_whole(folder):
+        return
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with locked(folder.with_name(f".{folder.name}.lock")):
+        if is_whole(folder):
+            return
+        unfinished = folder.with_name(f".{folder.name}.building")
+        for leftover in (unfinished, folder):
+            shutil.rmtree(leftover, ignore_errors=True)
+        unfinished.mkdir()
+        write(unfinished)
+        os.rename(unfinished, folder)
+
+
+def copy_folder(source: Path, parent: Path) -> Path:
+    """Copy a model's folder into `parent`, unless it is there.  Only the manifest, its verified files and the examples are copied.
+
+    Raises UnknownModel for a damaged folder, and for names that lead out of it, because it may come from anywhere.
+    """
+    check_whole(source)
+    manifest = load_manifest(source)
+    if NAME_PATTERN.fullmatch(manifest.model) is None or not manifest.variants:
+        raise UnknownModel(f"expected a model with a valid name and variants in {source}, got {manifest.model[:80]!r}; do not use it")
+    if source.resolve() in folders_of(parent.resolve(), manifest.model):
+        return parent / source.resolve().name
+
+    def write(target: Path) -> None:
+        for file in stored_files(manifest):
+            store(target, file.path, read_stored(source, file))
+        for name in (EXAMPLES_NAME, MANIFEST_NAME):
+            shutil.copyfile(source / name, target / name)
+
+    folder = folder_in(parent, manifest.model, manifest_file(source).sha256)
+    ensure_folder(folder, write)
+    return folder
+
+
+def _regular(folder: Path, name: str) -> Path:
+    """The path of a regular file in the folder.  Raises UnknownModel for a pipe, a device, and a link to the outside."""
+    path = below(folder, name)
+    if path is None or not os.path.isfile(path):
+        raise _damaged(folder, name)
+    return path
+
+
+def _damaged(folder: Path, name: str) -> UnknownModel:
+    return UnknownModel(f"the file {name!r} of the model in {folder} is missing or damaged; copy or add the model again")
