@@ -27,6 +27,7 @@ TIMED = (
     "conformance/test_systems",
     "drlctl/serving/test_daemon",
     "drlctl/system/test_client",
+    "drlctl/system/test_own_models",
     "drlctl/system/test_up",
     "envs/live/test_system",
     "envs/test_live_loading",

@@ -176,7 +176,8 @@ def _simulated(
         chosen = with_evaluation(load_scenario(scenario), (), num_requests)
         found = find_pair(chosen, model or bundled_model(bundles[0] if bundles else None), profile)
         if found is None:
-            raise InvalidInput(f"{chosen.name} has no profile to simulate; measure one with `drlctl profile {scenario}`")
+            option = f" --model {model}" if model else ""
+            raise InvalidInput(f"{chosen.name} has no profile to simulate; measure one with `drlctl profile {scenario}{option}`")
         with ProgressLine() as progress:
             summaries.append(
                 evaluate_simulated(

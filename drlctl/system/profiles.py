@@ -87,13 +87,13 @@ def _noted(scenario: Scenario, found: Pair) -> Pair:
 def _check_model(profile: Profile) -> None:
     """Raise InvalidProfile if the model has changed since the measurement: its version, exits, variants or examples.
 
-    A user's own model is built first if its folder is missing.  A model that comes with drlctl is not, because its
-    profile does, too.  A model that is only a table cannot be built.
+    A missing model is built first.  One that comes with drlctl is not if the profile names no version, or is of running nodes, whose
+    version a new build may not have.  A model that is only a table cannot be built.
     """
     if profile.table:
         return
     try:
-        if profile.model in shipped_profiles():
+        if profile.model in shipped_profiles() and (profile.of_running_nodes or not profile.model_version):
             directory = find_model(profile.model)
         else:
             with ProgressLine() as progress:
@@ -113,7 +113,7 @@ def _check_model(profile: Profile) -> None:
         return
     raise InvalidProfile(
         f"model {profile.model!r} was built again after this measurement, with {change};"
-        f" measure it again with `drlctl profile --model {profile.model}`"
+        f" measure it again with `drlctl profile --model {profile.model}`, or add the measured build with `drlctl models add FOLDER`"
     )
 
 

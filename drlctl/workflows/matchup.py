@@ -69,7 +69,7 @@ def live_matchup(
     bundle = load_bundle(bundle_path) if bundle_path is not None else None
     all_decisions = build_cost_model(profile, scenario)
     if bundle is not None:
-        bundle.check_version(profile.model_version)
+        bundle.check_built(load_manifest(ensure_model(scenario.model)))
         bundle.check_decides(all_decisions)
         other_hardware = bundle.manifest.provenance.hardware.differences(hardware_of(scenario, profile))
         for line in (*bundle.other_origin(scenario.name, all_decisions), *other_hardware):

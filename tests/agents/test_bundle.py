@@ -286,3 +286,10 @@ def test_another_catalogue_is_refused(path: Path) -> None:
     bundle.check_catalogue(bundle.manifest.catalogue_digest)
     with pytest.raises(InvalidBundle, match="catalogue"):
         bundle.check_catalogue("0" * 64)
+
+
+def test_a_bundle_with_a_digest_of_its_features_is_loaded(path: Path) -> None:
+    """It is from a drlctl in which features had no version number."""
+    _reseal(path, feature_schema="9da0a073928c166b")
+    bundle = load_bundle(path)
+    bundle.check_features(bundle.manifest.cost_model)

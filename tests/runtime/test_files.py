@@ -14,7 +14,17 @@ import pytest
 
 from drlctl.runtime import files
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
-from drlctl.runtime.files import below, cache_dir, locked, private_temporary_dir, read_json, replace_directory, write_atomically, write_json
+from drlctl.runtime.files import (
+    below,
+    cache_dir,
+    locked,
+    models_dir,
+    private_temporary_dir,
+    read_json,
+    replace_directory,
+    write_atomically,
+    write_json,
+)
 
 
 def _content(path: Path) -> dict[str, bytes]:
@@ -157,3 +167,18 @@ def test_a_bad_file_is_the_callers_error(tmp_path: Path, data: bytes | None) -> 
     with pytest.raises(InvalidProfile, match=r"a list of sizes.*; measure them again") as caught:
         read_json(path, dict[str, int], "a list of sizes", error=InvalidProfile, fix="measure them again")
     assert str(path) in str(caught.value)
+
+
+def test_own_models_are_outside_the_cache_unless_only_that_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each variable comes before the earlier ones."""
+    monkeypatch.delenv("DRLCTL_CACHE", raising=False)
+    monkeypatch.delenv("XDG_DATA_HOME")
+    folders = {
+        "HOME": "/set/.local/share/drlctl/models",
+        "XDG_DATA_HOME": "/set/drlctl/models",
+        "DRLCTL_CACHE": "/set/models",
+        "DRLCTL_MODELS": "/set",
+    }
+    for variable, folder in folders.items():
+        monkeypatch.setenv(variable, "/set")
+        assert models_dir() == Path(folder)

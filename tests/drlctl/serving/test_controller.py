@@ -15,11 +15,13 @@ from drlctl.agents.learned import BundlePolicy
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.errors import InvalidBundle, InvalidProfile
 from drlctl.runtime.messages import Decided, JobView, LinkView, NodeView, Observation, Refused
 from drlctl.serving.controller import Controller, prepare
+from drlctl.serving.fallback import DeviceFallback
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import looking, make_observation, make_profile, make_scenario, with_difficulty
+from tests.runtime.protocol_helpers import tiny_manifest
 
 
 def test_the_learned_policy_decides() -> None:
@@ -210,3 +212,15 @@ def test_every_observation_gets_an_answer(observation: Observation) -> None:
         assert answer.message.request_id == observation.request_id
         if isinstance(answer.message, Decided):
             assert msgspec.structs.replace(answer.message.decision, tau=None) in make_cost_model().decisions
+
+
+def test_a_bundle_is_only_for_its_version_of_the_model() -> None:
+    """Commands, the controller and a device's fallback refuse another one.  A bundle that names no version fits all."""
+    manifest = tiny_manifest()
+    bundle = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), model_version="trained"))
+    with pytest.raises(InvalidBundle, match=f"version trained of 'digits-cnn', got version {manifest.version}; train"):
+        bundle.check_built(manifest)
+    with pytest.raises(InvalidProfile, match=f"but the device has version {manifest.version}"):
+        DeviceFallback(bundle.manifest.cost_model).check_version(manifest)
+    for trained, version, by in ((bundle, "trained", "controller"), (bundle, "other", "nobody"), (make_bundle(), "other", "controller")):
+        assert Controller(prepare(trained)).answer(msgspec.structs.replace(make_observation(), version=version)).by == by

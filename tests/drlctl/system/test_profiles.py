@@ -74,6 +74,7 @@ def test_a_users_model_is_built_before_its_profile_is_checked(digits_model: Path
         return digits_model
 
     monkeypatch.setattr(profiles, "ensure_model", build)
+    monkeypatch.setattr(profiles, "_has_results_of", lambda profile, directory: True)  # this host's build has other weights
     mine = msgspec.structs.replace(SHIPPED, model="mine", host_full_model_s=0.005)
     save_profile(msgspec.structs.replace(mine, exit_ends=tuple(end + 1 for end in SHIPPED.exit_ends)), profile_path("mine"))
     assert find_pair(CONGESTED, "mine") is None

@@ -19,7 +19,6 @@ from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.envs.simulation import calibration
 from drlctl.experiments.records import read_records
 from drlctl.runtime.artifacts.examples import load_sample
-from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput, NotAllowed, PeerLost, UnknownModel
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
@@ -29,7 +28,7 @@ from drlctl.runtime.protocol import clients
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.remote import compare_builds, find_nodes
+from drlctl.system.remote import find_nodes
 from drlctl.workflows.remote_profiling import save_scenario, scenario_for_nodes
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
@@ -139,16 +138,6 @@ def test_wrong_nodes_are_refused(site: Site, digits_model: Path) -> None:
         find_nodes([alone.address, edge, cloud], CALM)
     with serving(replace(config(digits_model), tier="cloud")) as unused, pytest.raises(InvalidInput, match="do not reach the cloud"):
         find_nodes([device, edge, unused.address], CALM)
-
-
-def test_another_build_of_the_model_is_noticed(digits_model: Path) -> None:
-    """Other files are a warning, other variants an error."""
-    own = load_manifest(digits_model)
-    retrained = replace(own.variants["fp32"], segments=own.variants["int8"].segments)
-    assert not compare_builds(own, own, "edge")
-    assert "another build" in compare_builds(own, replace(own, variants={**own.variants, "fp32": retrained}), "edge")[0]
-    with pytest.raises(UnknownModel, match="other stages or variants on the edge"):
-        compare_builds(own, replace(own, variants={"fp32": retrained}), "edge")
 
 
 @pytest.mark.parametrize("name", shipped_scenarios())

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS, Encoder, Features, field_table
+from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, STATE_FIELDS, Encoder, Features, field_table
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Observation, Trends
 from tests.envs.observations import to_observation
@@ -249,13 +249,11 @@ def test_features_carry_over_to_another_time_scale() -> None:
         np.testing.assert_allclose(fast[:, :, CANDIDATE[name]], other[:, :, CANDIDATE[name]], rtol=1e-3, atol=1e-4, err_msg=name)
 
 
-def test_the_schema_is_a_digest_of_the_fields() -> None:
+def test_the_table_lists_the_fields() -> None:
     """Feature names are unique, and the printed table lists all of them in order."""
     names = [field.name for field in STATE_FIELDS + CANDIDATE_FIELDS]
     assert len(set(names)) == len(names)
     assert CANDIDATE_FIELDS[PRIOR_INDEX].name == "prior_cost"
-    assert len(SCHEMA) == 16
-    assert int(SCHEMA, 16) >= 0
     lines = field_table(CANDIDATE_FIELDS).splitlines()
     assert lines[0].split("|")[1:3] == [" Num ", f" {'Feature'.ljust(len(lines[0].split('|')[2]) - 2)} "]
     assert [line.split("|")[2].strip() for line in lines[2:]] == [field.name for field in CANDIDATE_FIELDS]

@@ -63,7 +63,7 @@ def test_it_is_fitted_when_needed(directory: Path) -> None:
     with pytest.raises(InvalidPredictor):
         read_difficulty(directory)
     save_difficulty(msgspec.structs.replace(good, card=msgspec.structs.replace(good.card, version="other")), path)
-    with pytest.raises(InvalidPredictor, match="other weights"):
+    with pytest.raises(InvalidPredictor, match="another version"):
         read_difficulty(directory)
     assert ensure_difficulty(directory).card == good.card == read_difficulty(directory).card
 

@@ -41,13 +41,13 @@ def test_names_are_not_paths(name: str, tmp_path: Path) -> None:
         ModelSpec(**(msgspec.structs.asdict(OWN) | {"name": name}))
 
 
-@pytest.mark.parametrize("data", [b"", b"{}", b"\xff", msgspec.json.encode(OWN).replace(b"fp32", b"fp99")])
+@pytest.mark.parametrize("data", [b"", b"{}", b"\xff", msgspec.json.encode({"spec": OWN}).replace(b"fp32", b"fp99")])
 def test_corrupt_file_is_one_clear_error(data: bytes, tmp_path: Path) -> None:
-    """The error for a corrupt specification names the file."""
+    """The error for a corrupt specification names the fix."""
     register(OWN, tmp_path)
     (path,) = (tmp_path / "models").glob("own*")
     path.write_bytes(data)
-    with pytest.raises(UnknownModel, match="is not a model's specification"):
+    with pytest.raises(UnknownModel, match=r"add (it|the model) again"):
         find_spec(OWN.name, tmp_path)
 
 

@@ -161,7 +161,10 @@ def test_a_busy_edge_offloads_and_marks_work() -> None:
     edge = busy_edge(LEFT)
     out = edge.handle(work(1, 1.0, (0, 3), 0, budget_s=0.5))
     assert [type(message) for message in sent(out, "down")] == [Ack]
-    assert sent(out, "neighbour") == [Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=0.5, handed_over=True)]
+    version = make.tiny_manifest().version
+    assert sent(out, "neighbour") == [
+        Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=0.5, handed_over=True, version=version)
+    ]
     assert runs(out) == []
     assert edge.counters["handed_over"] == 1
 

@@ -1,0 +1,55 @@
+"""Test that the values of features change only together with their version."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import Encoder, schema_of
+from drlctl.envs.observation_batch import RAW_FIELDS, RawState, job_column
+from drlctl.runtime.energy.model import RadioPower, RadioStates
+from tests.envs.cost.test_input_difficulty import OFF, ON
+from tests.envs.features.test_job import TRAITS, VIEW
+from tests.envs.features.test_loading import BOTH
+from tests.envs.features.test_loading import MODEL as LOADING
+
+RECORDED = {
+    "1": [43.779421, 8694.4427, 975.55622],
+    "1+difficulty": [43.779421, 8867.1186, 975.55622],
+    "1+loading": [50.949382, 163.65167, 23.909671],
+    "1+job": [93.912501, 8694.4427, 975.55622, 87.676237, 27.974076],
+}
+"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py and train the generalist again."""
+NUM_STATES = 16
+RADIO = RadioPower(states=RadioStates(tail_s=0.1))
+
+
+def spread(count: int, seed: int) -> np.ndarray:
+    """Numbers in 0.1..1.1 that are the same with every version of numpy."""
+    return 0.1 + (np.arange(count) + 100 * seed) ** 2 * 0.6180339887 % 1
+
+
+def states(cost_model: CostModel) -> RawState:
+    """States in which every field varies."""
+    raw = RawState.empty(NUM_STATES)
+    scales = {"bytes_per_s": 2e6, "_bytes": 2e4, "_per_s": 20.0, "deadline_s": 0.3, "_s": 0.03}
+    for row, name in enumerate(sorted(RAW_FIELDS)):
+        scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
+        setattr(raw, name, np.arange(NUM_STATES) % (3 + row % 2) > 0 if "reachable" in name else scale * spread(NUM_STATES, row))
+    if cost_model.difficulty:
+        raw.difficulty = 0.5 * spread(len(cost_model.difficulty) * NUM_STATES, 0).reshape(-1, NUM_STATES)
+    if cost_model.load_s:
+        raw.loaded = [(BOTH, BOTH[: index % 3], ()) for index in range(NUM_STATES)]
+    if cost_model.job is not None:
+        raw.job = np.tile(job_column(VIEW), NUM_STATES)
+    return raw
+
+
+@pytest.mark.parametrize("cost_model", [OFF, ON, LOADING, replace(OFF, job=TRAITS)], ids=schema_of)
+def test_features_keep_their_values(cost_model: CostModel) -> None:
+    """Saved policies depend on them."""
+    features = Encoder(replace(cost_model, radio_power=RADIO)).encode(states(cost_model)).as_dict()
+    sums = [float(array.ravel() @ spread(array.size, 0)) for array in features.values()]
+    assert sums == pytest.approx(RECORDED[schema_of(cost_model)], rel=1e-5)
