@@ -65,7 +65,7 @@ class EvalCallback(BaseCallback):
     def resume(self, timesteps: int) -> None:
         """Continue from the run folder, `timesteps` being the steps of this phase that its checkpoint has done.
 
-        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another catalogue.
+        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another catalogue or version of the model.
         """
         self.load()
         self.curve = self._folder.rewind_curve(self.phase.first_step + timesteps)
@@ -75,6 +75,7 @@ class EvalCallback(BaseCallback):
     def load(self) -> Bundle:
         """Make the run folder's bundle the best.  Raises as `resume`."""
         self.best = self._folder.load_bundle()
+        self.best.check_version(self._manifest.cost_model.model_version)
         self.best.check_catalogue(self._manifest.catalogue_digest)
         self.best.check_taus(self._manifest.cost_model.job)
         return self.best

@@ -120,7 +120,7 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
                 if versions.get(model, version) != version:
                     yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
         for controller in controllers if report.tier == "device" else ():
-            version = own.get(controller.model)
+            version = own.get(controller.model, "")
             if version and controller.model_version not in ("", version):
                 yield (
                     f"the controller decides for version {controller.model_version} of {controller.model}, but {name} has {version};"

@@ -11,7 +11,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
-from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Tier
+from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Observation, Tier
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +40,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 @runtime_checkable
 class ForOneVersion(Protocol):
     """A fallback that was made for one version of its model."""
+
+    def __call__(self, observation: Observation) -> Decision:
+        """Decide one request."""
 
     def check_version(self, manifest: Manifest) -> None:
         """Raise InvalidInput for another version."""
