@@ -115,7 +115,9 @@ class Client:
         sent = to_input(data, self.manifest, index=index, ink=ink)
         wanted = parse_decision(decision, self.manifest) if decision else None
         deadline_s = deadline_s or max(DEADLINE_S, self._deadline_s)
-        outcome, outputs = self._session.infer_tensors(self.manifest.model, sent.tensors, deadline_s, wanted, fresh=fresh)
+        outcome, outputs = self._session.infer_tensors(
+            self.manifest.model, sent.tensors, deadline_s, wanted, fresh=fresh, version=self.manifest.version
+        )
         return Answer(
             answer=self.manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,

@@ -1,4 +1,4 @@
-"""Copies of a user's weights, ONNX files and examples in the cache.  Each file's name is the SHA-256 of its content."""
+"""Copies of a user's weights, ONNX files and examples, beside the user's models.  Each file's name is the SHA-256 of its content."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from safetensors.torch import load as load_state
 from safetensors.torch import save as save_state
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import models_dir, write_atomically
 from drlctl.runtime.models.datasets.arrays import read_arrays
+from drlctl.runtime.models.registry import IMPORTED
 from drlctl.runtime.models.state_dicts import find_state
 
 
@@ -47,7 +48,7 @@ def import_example(path: Path, names: Collection[str] = (), cache: Path | None =
 
 
 def _keep(data: bytes, suffix: str, cache: Path | None) -> Path:
-    path = (cache or cache_dir()) / "imported" / f"{hashlib.sha256(data).hexdigest()}{suffix}"
+    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(data).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, data)
     return path

@@ -220,6 +220,11 @@ class DeviceMachine(NodeMachine):
 
     def _check_submit(self, submit: Submit, payload: Payload) -> None:
         manifest = self.models.find(submit.model)
+        if submit.version and submit.version != manifest.version:
+            raise InvalidInput(
+                f"the device has version {manifest.version} of {submit.model}, but the client expects {submit.version};"
+                " connect again to use the device's version"
+            )
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
         if self.identity.tenancy.lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
@@ -237,9 +242,8 @@ class DeviceMachine(NodeMachine):
 
     def _check_decision(self, decision: Decision, model: str, max_similarity: float) -> None:
         """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
-        manifest = self.models.check(decision)
-        if decision.model != model:
-            raise InvalidDecision(f"expected a decision for the request's model {model!r}, got one for {decision.model!r}")
+        manifest = self.models.find(model)
+        manifest.check(decision)
         similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
         if similarity > max_similarity:
             self.counters["over_max_similarity"] += 1
@@ -473,6 +477,7 @@ class DeviceMachine(NodeMachine):
             max_similarity=task.max_similarity,
             difficulty=task.difficulty,
             job=job,
+            version=self.models.versions[task.model],
         )
 
     def _job_view(self, at_s: float) -> JobView | None:
@@ -501,6 +506,10 @@ class DeviceMachine(NodeMachine):
         known: dict[str, NodeTelemetry] = {node.tier: node for node in self.telemetry(at_s)}
         for tier in self._avoided(task, at_s):
             known.pop(tier, None)
+        other = self._up.other_version(self.models.find(task.model), with_cloud=True) if self._up is not None else None
+        if other is not None:
+            known.pop(other.tier, None)
+            known.pop("cloud", None)  # the way to the cloud leads through the edge
         device, edge, cloud = (_node_view(known[tier], own[index]) if tier in known else UNKNOWN_NODE for index, tier in enumerate(TIERS))
         return device, edge, cloud
 
