@@ -33,7 +33,7 @@ def run(spec: ModelSpec, pictures: Path, num: int = NUM_PICTURES, cache: Path | 
     engine = Engine(build_spec(spec, cache))
     assert spec.pictures is not None
     _, _, height, width = spec.input.shape
-    frame = Frame(height=height, width=width, resize=spec.pictures.resize)
+    frame = Frame(height, width, spec.pictures)
     images, labels = {}, {}
     for part, listed in list_pictures(pictures)[1].items():
         chosen = [listed[index] for index in np.random.default_rng(0).permutation(len(listed))[:num]]

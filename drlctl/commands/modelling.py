@@ -1,4 +1,4 @@
-"""`drlctl models add | build | exits | compress`: the user's own models."""
+"""`drlctl models build | exits | compress`: the user's own models."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ ResizeOption = Annotated[
     typer.Option(
         min=0,
         show_default=False,
-        help="Shorter side of pictures before the crop at the centre [default: the input's; `models build --weights`: 8/7 of it].",
+        help="Shorter side of pictures before the crop at the centre [default: the input's; with --weights 8/7 of it].",
     ),
 ]
-MeanOption = Annotated[str, typer.Option(help="Mean of each channel, of values in 0..1 [default: ImageNet's for colour, 0 for grey].")]
-StdOption = Annotated[str, typer.Option(help="Standard deviation of each channel [default: ImageNet's for colour, 1 for grey].")]
+MeanOption = Annotated[
+    str, typer.Option(help="Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0 for grey].")
+]
+StdOption = Annotated[str, typer.Option(help="Standard deviation of each channel [default: as published, else ImageNet's; 1 for grey].")]
 
 
 def build_command(
@@ -91,119 +93,30 @@ def build_command(
         freeze=freeze,
         shape=first.shape if first else (),
         resize=resize,
-        mean=_numbers("--mean", mean),
-        std=_numbers("--std", std),
+        mean=parse_numbers("--mean", mean),
+        std=parse_numbers("--std", std),
     )
     with ProgressLine() as progress:
         built = build_model(target, data, options, progress)
     if as_json:
         print_json(built)
     else:
-        _print_heading(built)
-        _print_variants(built, wide)
-
-
-def add_command(
-    target: Annotated[
-        str, typer.Argument(help="An ONNX file, a built model's folder, or package.module:factory; the current folder is searched too.")
-    ],
-    data: Annotated[
-        str,
-        typer.Option(
-            help="Labelled data: pictures or WAV files in one folder per class, or arrays in a file of numpy.savez. The accuracy is"
-            " measured [default: none]."
-        ),
-    ] = "",
-    unlabelled: Annotated[
-        str,
-        typer.Option(
-            help="Data without labels: a folder of pictures or WAV files, or arrays in a file of numpy.savez. Agreement with the whole"
-            " network is measured [default: none]."
-        ),
-    ] = "",
-    example: Annotated[
-        str, typer.Option(help="One or more inputs, a file of numpy.savez or numpy.save: only cuts and times are found [default: none].")
-    ] = "",
-    shape: Annotated[
-        str,
-        typer.Option(
-            "--input",
-            help="Shape of the input, batch first; several like 1x16,mask=1x16:int64 [default: that of the data or the ONNX file;"
-            " 1x3x224x224 for pictures].",
-        ),
-    ] = "",
-    dtype: Annotated[str, typer.Option(help="Data type of the first --input, if it is not a picture: float32, int64, ...")] = "float32",
-    weights: Annotated[
-        str, typer.Option(help="Parameters of the network: safetensors, or a state dict of torch.save [default: none].")
-    ] = "",
-    answer: Annotated[
-        str, typer.Option(help="Kind of answer: class, map, sequence, embedding, boxes or tensors [default: found from its shape].")
-    ] = "",
-    classes: Annotated[str, typer.Option(help="Text file with the names of the network's outputs, one per line [default: none].")] = "",
-    resize: ResizeOption = 0,
-    mean: MeanOption = "",
-    std: StdOption = "",
-    variants: Annotated[
-        str, typer.Option(help="Variants to build; an unknown name lists all [default: fp32, and int8 with data and convolutions].")
-    ] = "",
-    epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,
-    name: Annotated[str, typer.Option(help="Name of the model in scenarios and commands [default: the factory's or file's].")] = "",
-    wide: WideOption = False,
-    as_json: JsonOption = False,
-) -> None:
-    """Add your own trained network.
-
-    The network is cut into stages, quantised and measured, but not trained.  Without data, only its cuts and times are found.
-    """
-    from drlctl.console.output import ProgressLine, print_json, print_text
-    from drlctl.runtime.models.variant_names import AddOptions
-    from drlctl.workflows.building import add_model
-    from drlctl.workflows.models import parse_inputs
-
-    first, further = parse_inputs(shape, dtype) if shape else (None, {})
-    options = AddOptions(
-        name=name,
-        weights=weights,
-        data=data,
-        unlabelled=unlabelled,
-        example=example,
-        answer=answer,
-        classes=classes,
-        shape=first.shape if first else (),
-        further_inputs=further,
-        dtype=dtype,
-        resize=resize,
-        mean=_numbers("--mean", mean),
-        std=_numbers("--std", std),
-        variants=split_names(variants),
-        epochs=epochs,
-    )
-    with ProgressLine() as progress:
-        built = add_model(target, options, progress)
-    if as_json:
-        print_json(built)
-        return
-    _print_heading(built)
-    _print_variants(built, wide, "agreement" if unlabelled else "test accuracy")
-    print_text()
-    if unlabelled:
-        print_text(f"agreement: {describe_answer(built.answer)}")
-    if any(variant.accuracy for variant in built.variants.values()):
-        print_text(f"next: drlctl train --model {built.name}")
-    else:
-        print_text("To train a policy, a model needs data: add it again with --data or --unlabelled.")
+        print_heading(built)
+        print_variants(built, wide)
 
 
 def describe_answer(kind: str) -> str:
     """The condition under which a variant's answer is right."""
-    from drlctl.runtime.inference.quality import CLASS, KINDS
+    from drlctl.runtime.artifacts.reading import CLASS
+    from drlctl.runtime.inference.quality import KINDS
 
     if kind == CLASS:
-        return "an answer is right if it is the class that the whole fp32 network finds"
+        return "an answer is right if it is the class that the untouched model finds"
     return f"an answer ({kind}) is right if its score, {KINDS[kind].measure}, is at least {KINDS[kind].right_from:g}"
 
 
-def _numbers(option: str, text: str) -> tuple[float, ...]:
+def parse_numbers(option: str, text: str) -> tuple[float, ...]:
+    """The numbers of an option, which have commas between them.  Raises InvalidConfig."""
     from drlctl.runtime.errors import InvalidConfig
 
     try:
@@ -238,7 +151,7 @@ def exits_command(
     if as_json:
         print_json(built)
         return
-    _print_heading(built)
+    print_heading(built)
     for variant, report in built.variants.items():
         _print_exits(variant, report, built.exit_ends, wide)
 
@@ -265,31 +178,34 @@ def compress_command(
     if as_json:
         print_json({"before": before, "after": after})
         return
-    _print_heading(after)
-    _print_variants(after, wide)
+    print_heading(after)
+    print_variants(after, wide)
     _print_stages(after, wide)
 
 
-def _print_heading(built: Built) -> None:
+def print_heading(built: Built) -> None:
+    """Print the name, stages, version and folder of a model."""
     from drlctl.console.output import print_text
 
     *early, num_stages = built.exit_ends
+    stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
     exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
-    print_text(f"{built.name}: cut into {num_stages} stages{exits}; version {built.version}")
+    print_text(f"{built.name}: {stages}{exits}; version {built.version}")
     print_text(built.directory)
     print_text()
 
 
-def _print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
+def print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
+    """Print a table of the variants.  `quality`: the title of their share of right answers."""
     from drlctl.experiments.terminal import Grid, print_grid
-    from drlctl.runtime.inference.quality import CLASS
+    from drlctl.runtime.artifacts.reading import CLASS
 
     scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
     rows = tuple(_row(variant, report, scored=scored) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
     header = (
         *("variant", quality, *(["mean score"] if scored else [])),
-        *("ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
+        *("difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
     )
     print_grid(Grid(header=header, rows=rows), wide=wide)
 
@@ -300,6 +216,7 @@ def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...
         variant,
         " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy) or "-",
         *([" ".join(f"{score:.3f}" for score in report.mean_score)] if scored else []),
+        "-" if report.largest_difference is None else f"{report.largest_difference:.2g}",
         f"{whole_s * 1e3:.3f}",
         f"{report.num_parameters:,}",
         f"{report.flops / 1e6:.2f}",

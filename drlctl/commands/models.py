@@ -1,12 +1,13 @@
-"""`drlctl models list | remove | show | split`, and the commands of `drlctl.commands.modelling`."""
+"""`drlctl models list | remove | show | split`, and the commands of add.py and modelling.py."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands import modelling
+from drlctl.commands import add, modelling
 from drlctl.commands.options import JsonOption, WideOption
 from drlctl.console.completion import complete_model
 
@@ -26,7 +27,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 
-app.command("add")(modelling.add_command)
+app.command("add")(add.command)
 app.command("build")(modelling.build_command)
 app.command("compress")(modelling.compress_command)
 app.command("exits")(modelling.exits_command)
@@ -156,10 +157,11 @@ def _inputs(entry: Entry) -> dict[str, TensorSpec]:
 
 def _show(entry: Entry, wide: bool) -> None:
     from drlctl.console.output import print_text
+    from drlctl.workflows.building import report
 
     spec = entry.spec
     print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else ADDED_FOLDER})")
-    print_text(f"input     {', '.join(f'{name} {describe(one)}' for name, one in _inputs(entry).items())}")
+    print_text(f"request   {', '.join(f'{name} {describe(one)}' for name, one in _inputs(entry).items())}")
     if spec is not None:
         print_text(f"training  {_training(spec)}")
     if entry.manifest is None:
@@ -170,6 +172,9 @@ def _show(entry: Entry, wide: bool) -> None:
     print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
     if spec is not None and spec.dataset and not spec.has_labels:
         print_text(f"quality   {modelling.describe_answer(entry.manifest.answer)}")
+    built = report(Path(entry.directory or ""))
+    add.print_description(built, wide)
+    add.print_remarks(built)
     for name, variant in entry.manifest.variants.items():
         _show_variant(name, variant, entry.manifest, wide)
     if entry.difficulty is not None:
@@ -211,7 +216,7 @@ def print_difficulty(card: DifficultyCard, wide: bool) -> None:
 def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
     from drlctl.console.output import print_text
     from drlctl.experiments.terminal import Grid, print_grid
-    from drlctl.runtime.inference.quality import CLASS
+    from drlctl.runtime.artifacts.reading import CLASS
 
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")

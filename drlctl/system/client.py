@@ -13,13 +13,13 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_manifest
-from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.inference.boxes import find_objects
-from drlctl.runtime.inference.answers import class_probabilities
-from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
+from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
+from drlctl.runtime.inference.answers import class_probabilities
+from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

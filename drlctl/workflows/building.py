@@ -10,9 +10,11 @@ import numpy as np
 from drlctl.console.extras import require
 from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
+from drlctl.runtime.models.added.description import Setting, describe
 from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.fingerprints import hash_data, hash_factory
 from drlctl.runtime.models.memory_use import loaded_bytes
@@ -44,6 +46,8 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     """Share of right answers of each exit, on the test split; empty without data."""
     mean_score: tuple[float, ...]
     """Mean score of the answers of each exit, on the test split (runtime/inference/quality.py)."""
+    largest_difference: float | None
+    """To the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
     flops: int
     stored_bytes: int
@@ -66,6 +70,12 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
     variants: dict[str, VariantReport]
+    inputs: tuple[TensorType, ...]
+    outputs: tuple[TensorType, ...]
+    settings: list[Setting]
+    """These three are empty for a network that drlctl has trained."""
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
 
 
 def build_model(target: str, source: str, options: BuildOptions, progress: Progress) -> Built:
@@ -156,6 +166,8 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     import_from_here()
     before = report(ensure_model(name, progress=progress), measure_memory=True)
     after = _build(spec, progress)
+    if variant not in after.variants:
+        raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
     return before, report(Path(after.directory), measure_memory=True)
 
 
@@ -170,6 +182,11 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         exit_ends=manifest.exit_ends,
         answer=manifest.answer,
         variants=variants,
+        inputs=manifest.own_inputs,
+        outputs=manifest.own_outputs,
+        settings=describe(manifest),
+        notes=manifest.notes,
+        warnings=manifest.warnings,
     )
 
 
@@ -191,6 +208,7 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
     return VariantReport(
         accuracy=info.accuracy.get("test", ()),
         mean_score=info.mean_score.get("test", ()),
+        largest_difference=info.largest_difference,
         num_parameters=info.num_parameters,
         flops=info.flops,
         stored_bytes=info.stored_bytes,

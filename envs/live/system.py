@@ -25,9 +25,9 @@ from drlctl.envs.system import JobReport, Step
 from drlctl.envs.workload import BACKGROUND_ID, BackgroundConfig, background_decision, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.inference.quality import kind_of
-from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.messages import (
     TIERS,
     Decided,

@@ -36,6 +36,8 @@ FORMAT = 1
 WEIGHTS_NAME = "weights.safetensors"
 LARGE_WEIGHTS_BYTES = 32 << 20
 """From this size on, a variant's sessions have one stage each."""
+MIN_SIMILARITY = 1e-9
+"""Of anything that leaves the device, so that a limit of 0 keeps everything on it."""
 
 
 class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -314,7 +316,7 @@ def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> fl
     cut = decision.cuts[0]
     if cut >= end:
         return 0.0
-    return max(0.0, measured[cut]) if cut > 0 and measured else 1.0
+    return max(MIN_SIMILARITY, measured[cut]) if cut > 0 and measured else 1.0
 
 
 def payload_bytes(specs: Iterable[TensorSpec]) -> int:

@@ -179,12 +179,16 @@ _DETR_OUTPUTS = (("logits", "pred_logits"), ("pred_boxes", "boxes"))
 
 LAYOUTS = {
     "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _yolov8, True, (-2, 4)),
-    "yolov5": Layout("[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _yolov5, True, (-1, 5)),
+    "yolov5": Layout(
+        "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _yolov5, True, (-1, 5)
+    ),
     "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _yolox, True, (-1, 5)),
     "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _rows, False),
     "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _detr, False, (-1, 1)),
     "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _rt_detr, False, (-1, 0)),
-    "ssd": Layout("scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _ssd, True, (-1, 0)),
+    "ssd": Layout(
+        "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _ssd, True, (-1, 0)
+    ),
     "tensorflow": Layout(
         "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
         (("detection_boxes",), ("detection_classes",), ("detection_scores",)),

@@ -268,7 +268,7 @@ def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list
     tensors = [sample(spec, rng) for spec in info.cuts[cut]]
     for index, tensor in enumerate(tensors):
         if (values := info.parameters.get(f"{cut}/{index}")) is not None:
-            tensor.flat = values
+            tensor.flat[:] = values
     return tensors
 
 

@@ -100,7 +100,10 @@ def check_batch_axis(
     session = trial_session(single, weights)
     rows, alone = _runnable(typical, session, num_rows)
     try:
-        together = _run(session if batched is single else trial_session(batched, weights), [np.concatenate(column) for column in zip(*rows, strict=True)])
+        together = _run(
+            session if batched is single else trial_session(batched, weights),
+            [np.concatenate(column) for column in zip(*rows, strict=True)],
+        )
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidConfig(f"a batch of {num_rows} does not run: {exc}") from exc
     for value, found, *expected in zip(batched.graph.output, together, *alone, strict=True):

@@ -135,7 +135,7 @@ def _describe(spec: ModelSpec, original: _Original, classes: tuple[str, ...], sp
     """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
     outputs = original.answer(splits["train"].inputs(0))
     scores = outputs[spec.reading.outputs[0]]
-    answer = spec.answer or (CLASS if all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
+    answer = spec.answer or (CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
     if spec.own_inputs and answer in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
@@ -282,7 +282,7 @@ def _with_answers(
 
 def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> StagedGraph:
     """The network's graph with the specification's cuts.  Raises InvalidModel like `stage`, and the errors of ONNX Runtime."""
-    declared = []
+    declared: list[onnx.ValueInfoProto] = []
     if spec.is_untouched:
         model, declared = prepared(spec, model, inputs)
     num_exits = len(model.graph.output) if spec.has_exits or not spec.is_untouched else 1

@@ -35,7 +35,9 @@ class CheckedVariants:
     none if the model is random.  `tolerance`: largest relative difference of the exact variant.
     """
 
-    def __init__(self, manifest: Manifest, directory: Path, inputs: tuple[TensorSpec, ...], cases: Sequence[Case], tolerance: float) -> None:
+    def __init__(
+        self, manifest: Manifest, directory: Path, inputs: tuple[TensorSpec, ...], cases: Sequence[Case], tolerance: float
+    ) -> None:
         self._manifest = manifest
         self._directory = directory
         self._inputs = inputs

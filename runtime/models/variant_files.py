@@ -82,4 +82,6 @@ def _passing(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
     types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
     inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))
     nodes = [helper.make_node("Identity", [one.name], [other.name]) for one, other in zip(inputs, outputs, strict=True)]
-    return helper.make_model(helper.make_graph(nodes, "head", inputs, outputs), opset_imports=[helper.make_opsetid("", 13)], ir_version=IR_VERSION)
+    return helper.make_model(
+        helper.make_graph(nodes, "head", inputs, outputs), opset_imports=[helper.make_opsetid("", 13)], ir_version=IR_VERSION
+    )

@@ -548,7 +548,7 @@ class DeviceMachine(NodeMachine):
         self.counters["results"] += 1
         self._cache.keep(task, logits, exit, at_s)
         wanted = answer if task.with_output else ()
-        found = best_class(self.models.find(task.model), answer)
+        found = self._meaning(task.model, answer)
         if found is None:
             return [self._outcome(task, "ok", "", at_s, output=wanted)]
         best, confidence = found
@@ -567,6 +567,9 @@ class DeviceMachine(NodeMachine):
         except MalformedMessage:
             return None
         return tensors if is_answer(manifest, task.decision.variant, exit, tensors) else None
+
+    def _meaning(self, model: str, answer: tuple[np.ndarray, ...]) -> tuple[int, float] | None:
+        return best_class(self.models.find(model), answer)
 
     def _fail(self, task: Task, status: Status, message: str, at_s: float) -> list[Instruction]:
         assert isinstance(task, DeviceTask)

@@ -19,12 +19,12 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import SPLITS, load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
-from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.host.steal import least_disturbed
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.messages import TIERS, Decision, LinkView, Result, Span, Tier, Work
 from drlctl.runtime.models.similarity import distance_correlation
 from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference

@@ -22,7 +22,7 @@ class VirtualDevice(DeviceMachine):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._answers: dict[int, tuple[Payload, tuple[np.ndarray, ...] | None]] = {}
-        self._meanings: dict[int, tuple[np.ndarray, tuple[int, float]]] = {}
+        self._meanings: dict[int, tuple[tuple[np.ndarray, ...], tuple[int, float] | None]] = {}
         self.job: SimulatedJob | None = None
         """The training job beside the requests, or None."""
 
@@ -40,10 +40,10 @@ class VirtualDevice(DeviceMachine):
             cached = self._answers[id(logits)] = logits, super()._answer(task, logits, exit)
         return cached[1]
 
-    def _meaning(self, logits: np.ndarray) -> tuple[int, float]:
-        cached = self._meanings.get(id(logits))
+    def _meaning(self, model: str, answer: tuple[np.ndarray, ...]) -> tuple[int, float] | None:
+        cached = self._meanings.get(id(answer))
         if cached is None:
-            cached = self._meanings[id(logits)] = logits, super()._meaning(logits)
+            cached = self._meanings[id(answer)] = answer, super()._meaning(model, answer)
         return cached[1]
 
     def _to_client(self, peer: bytes, outcome: Outcome, output: tuple[np.ndarray, ...] = ()) -> Send:

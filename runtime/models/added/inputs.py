@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
-from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
@@ -60,10 +60,12 @@ def typical_inputs(types: Sequence[TensorType], options: AddOptions, length: int
     length = options.shape[-1] if options.shape else length
     specs = []
     for own in types:
-        if own.dtype == TEXT or (own.shape is None and own.name not in given):
+        if own.dtype == "text" or (own.shape is None and own.name not in given):
             raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
         assumed = (1, 3, PICTURE_SIDE, PICTURE_SIDE) if len(own.shape or ()) == 4 else (1, *[length] * len(own.shape or ()))
-        shape = given.get(own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False)))
+        shape = given.get(
+            own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False))
+        )
         if not own.allows(shape):
             raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
         specs.append(TensorSpec(shape=shape, dtype=own.dtype))
@@ -104,8 +106,9 @@ def assumed_pictures(known: Settings, channels: int) -> list[Source]:
     usual = IMAGENET if is_imagenet else PictureSpec()
     order = -1 if known.colours == "bgr" else 1
     fit = "crop" if known.answer in (CLASS, LABELS, "embedding") or known.resize else "stretch"
-    values = msgspec.structs.asdict(usual) | {"fit": fit, "mean": usual.mean[::order], "std": usual.std[::order]}
-    return [Source(ASSUMED, family), Source(ASSUMED, Settings(**values))]
+    values = Settings(**msgspec.structs.asdict(usual))
+    values = msgspec.structs.replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
+    return [Source(ASSUMED, family), Source(ASSUMED, values)]
 
 
 def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:

@@ -117,7 +117,9 @@ def _with_scores(sources: list[Source], seen: Sighting) -> tuple[list[Source], R
         )
     scores = seen.outputs[name]
     if known.classes and len(known.classes) != scores.size:
-        raise InvalidModel(f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes")
+        raise InvalidModel(
+            f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes"
+        )
     if seen.last_operators.get(name) in ("Softmax", "Sigmoid"):
         sources = [sources[0], Source(GRAPH, Settings(scores=PROBABILITIES)), *sources[1:]]
     elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:

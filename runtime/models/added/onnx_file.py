@@ -94,7 +94,9 @@ def tensor_type(value: onnx.ValueInfoProto) -> TensorType:
     dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name if kind.elem_type else None
     if dtype not in (*get_args(DType), "object"):
         got = dtype or str(value.type.WhichOneof("value")).removesuffix("_type")
-        raise InvalidModel(f"{value.name!r} has the type {got}, but inputs and outputs must be tensors of text, {', '.join(get_args(DType))}")
+        raise InvalidModel(
+            f"{value.name!r} has the type {got}, but inputs and outputs must be tensors of text, {', '.join(get_args(DType))}"
+        )
     shape = [extent.dim_value if extent.HasField("dim_value") and extent.dim_value >= 0 else None for extent in kind.shape.dim]
     fields = {"name": value.name, "dtype": TEXT if dtype == "object" else dtype, "shape": shape if kind.HasField("shape") else None}
     return msgspec.convert(fields, TensorType)

@@ -18,7 +18,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     size: tuple[int, int] | None = None
-    """Height and width of the pictures that the network gets."""
+    """Height and width of the pictures that the network gets; for sounds 1 and their length."""
     fit: str | None = None
     resize: int | None = None
     rounding: str | None = None

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 import onnx
 from msgspec.structs import replace
@@ -189,6 +188,12 @@ def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: AddOp
         inputs = typical_inputs(types, options, rate_hz)
         if [each.dtype for each in inputs] != ["float32"]:
             raise InvalidConfig(f"a network for sounds must have one input of float32, got {', '.join(each.dtype for each in inputs)}")
+        sources.append(
+            Source(
+                OPTION if options.shape else ASSUMED if None in (types[0].shape or ())[1:] else GRAPH,
+                Settings(size=(1, max(inputs[0].shape))),
+            )
+        )
         spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
     else:
         inputs = typical_inputs(types, options)

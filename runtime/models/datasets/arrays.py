@@ -5,7 +5,8 @@ They are in a file of `numpy.savez`, with one array [N, ...] for each input of t
     labels    whole numbers [N], indices of the network's outputs
     classes   names of the outputs
 
-An input that is the same for all examples may have an array without the first axis.  A file of `numpy.save` has one array, which is called `input`.
+An input that is the same for all examples may have an array without the first axis.
+A file of `numpy.save` has one array, which is called `input`.
 """
 
 from __future__ import annotations
@@ -101,7 +102,9 @@ def _examples_of(array: np.ndarray, own: TensorType, source: object) -> np.ndarr
         return array
     if own.allows(array.shape):
         return array[None]
-    raise InvalidDataset(f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first axis counts the examples")
+    raise InvalidDataset(
+        f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first axis counts the examples"
+    )
 
 
 def _read(path: Path) -> dict[str, np.ndarray]:

@@ -138,7 +138,9 @@ def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
     """`as_files`: keep the files, which requests send and which need less memory.  Else they are decoded once."""
     files, labels = zip(*pictures, strict=True)
     if spec.sampling_rate_hz:
-        sounds = np.stack([read_sound(file, spec.input.shape, spec.sampling_rate_hz, standardise=spec.standardises_sounds) for file in files])
+        sounds = np.stack(
+            [read_sound(file, spec.input.shape, spec.sampling_rate_hz, standardise=spec.standardises_sounds) for file in files]
+        )
         return Examples(images=sounds, labels=np.array(labels, dtype=np.int64))
     _, channels, height, width = spec.input.shape
     frame = Frame(height, width, spec.pictures or PictureSpec())

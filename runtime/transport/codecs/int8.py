@@ -9,7 +9,18 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import LOSSY_DTYPES, LEVELS, Affine, AsIs, Frame, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.raw import (
+    LEVELS,
+    LOSSY_DTYPES,
+    Affine,
+    AsIs,
+    Frame,
+    TensorHeader,
+    dtype_of,
+    num_elements,
+    raw_bytes,
+    read_raw,
+)
 
 SMALLEST_SCALE = float(np.finfo(np.float32).tiny)
 """Smallest normal float32. A smaller scale would lose precision."""

@@ -17,7 +17,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.custom_spec import add_spec
+from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.variant_names import AddOptions
 
 COLOURS = {"blue": (20, 30, 200), "green": (20, 190, 40), "red": (210, 30, 30)}

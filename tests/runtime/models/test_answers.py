@@ -12,7 +12,7 @@ from drlctl.runtime.artifacts.examples import load_examples, load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.custom_spec import add_spec
+from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.variant_names import AddOptions
 from tests.runtime.models.answering_networks import unlabelled_pictures
 

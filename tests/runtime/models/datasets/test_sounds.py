@@ -13,7 +13,7 @@ from torch import nn
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.custom_spec import add_spec
+from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.datasets.sounds import read_sound
 from drlctl.runtime.models.variant_names import AddOptions
 

@@ -1,0 +1,94 @@
+"""A model's preprocessing and the meaning of its outputs, in words for its user."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
+from drlctl.runtime.models.added.settings import ASSUMED
+from drlctl.runtime.pictures import PictureSpec
+
+SHOWN_CLASSES = 3
+_FITS = {
+    "crop": "crop: only the centre is kept",
+    "stretch": "stretch: the whole picture",
+    "letterbox": "letterbox: the whole picture, in the centre",
+    "pad": "pad: the whole picture, at the top left",
+}
+_ANSWERS = {CLASS: "class: one of several", LABELS: "labels: several can be right", TENSORS: "tensors: as the model returns them"}
+
+
+class Setting(msgspec.Struct, frozen=True):
+    """One line of a model's description."""
+
+    option: str
+    """The option of `drlctl models add` that changes it."""
+    value: str
+    origin: str
+
+
+def describe(manifest: Manifest) -> list[Setting]:
+    """The settings of a user's network.  Empty for a model that records no origins, such as one of the zoo."""
+    if not manifest.origins:
+        return []
+    rows = [*_inputs(manifest), *_outputs(manifest)]
+    return [Setting(option, value, manifest.origins.get(name, ASSUMED)) for name, option, value in rows]
+
+
+Row = tuple[str, str, str]
+"""The name of a setting, its option, and its value."""
+
+
+def _inputs(manifest: Manifest) -> Iterator[Row]:
+    if manifest.pictures is not None:
+        yield "size", "--input", f"pictures of {manifest.frame.width} x {manifest.frame.height} pixels"
+        yield from _pictures(manifest, manifest.pictures)
+    if manifest.sampling_rate_hz:
+        yield "sampling_rate_hz", "--sampling-rate", f"{manifest.sampling_rate_hz} Hz, the mean of all channels"
+        yield "standardise", "--standardise", "to the mean 0 and the variance 1" if manifest.standardises_sounds else "no, in -1..1"
+        yield "size", "--input", _sound_length(manifest)
+
+
+def _pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
+    _, channels, height, width = manifest.input.shape
+    yield "fit", "--fit", _FITS[pictures.fit]
+    if pictures.fit == "crop":
+        yield "resize", "--resize", f"shorter side {max(pictures.resize, min(height, width))}, before the crop"
+    elif pictures.fit != "stretch":
+        yield "padding", "--padding", f"grey level {pictures.padding}"
+    yield "interpolation", "--interpolation", pictures.interpolation
+    if channels > 1:
+        yield "colours", "--rgb, --bgr", pictures.colours
+    if manifest.own_inputs and manifest.own_inputs[0].dtype == "uint8":
+        return
+    yield "scale", "--scale", "1/255" if abs(pictures.scale * 255 - 1) < 1e-6 else f"{pictures.scale:g}"
+    yield "mean", "--mean", ",".join(f"{number:g}" for number in pictures.mean)
+    yield "std", "--std", ",".join(f"{number:g}" for number in pictures.std)
+
+
+def _sound_length(manifest: Manifest) -> str:
+    shape = manifest.own_inputs[0].shape if manifest.own_inputs else manifest.input.shape
+    length = f"{max(manifest.input.shape) / manifest.sampling_rate_hz:.3g} s"
+    if shape is None or shape[-1] is None:
+        return f"sounds of any length; examples are measured with {length}"
+    return f"sounds of {length}; longer ones are cut, and shorter ones padded"
+
+
+def _outputs(manifest: Manifest) -> Iterator[Row]:
+    reading = manifest.reading
+    read = ", ".join(manifest.output_names[index] for index in reading.outputs)
+    source = f", from {read}" if len(reading.outputs) < len(manifest.output_names) else ""
+    yield "answer", "--answer", _ANSWERS.get(manifest.answer, manifest.answer) + source
+    if manifest.answer in (CLASS, LABELS):
+        yield "scores", "--scores", reading.scores
+    if manifest.answer == BOXES:
+        yield "boxes", "--boxes", reading.boxes
+        yield "min_confidence", "--min-confidence", f"{reading.min_confidence:g}"
+        yield "max_overlap", "--max-overlap", f"{reading.max_overlap:g}"
+    if manifest.answer in (CLASS, LABELS, BOXES):
+        names = manifest.classes
+        more = f" ... ({len(names)} classes)" if len(names) > SHOWN_CLASSES else ""
+        yield "classes", "--classes", " | ".join(names[:SHOWN_CLASSES]) + more or "their numbers"
