@@ -9,14 +9,16 @@ import numpy as np
 
 from drlctl.console.extras import require
 from drlctl.runtime.artifacts.examples import load_exit_results
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
-from drlctl.runtime.models.build import build_spec, ensure_model
+from drlctl.runtime.models.added.description import Setting, describe
+from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.fingerprints import hash_data, hash_factory
 from drlctl.runtime.models.memory_use import loaded_bytes
-from drlctl.runtime.models.registry import check_name, find_spec, names, register
+from drlctl.runtime.models.registry import add_folder, find_spec, names
 from drlctl.runtime.models.variant_names import FORM_NAMES, GRAPH_NAMES, AddOptions, BuildOptions, default_name
 from drlctl.runtime.models.zoo import ZOO, ModelSpec
 from drlctl.runtime.progress import Progress
@@ -44,10 +46,12 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     """Share of right answers of each exit, on the test split; empty without data."""
     mean_score: tuple[float, ...]
     """Mean score of the answers of each exit, on the test split (runtime/inference/quality.py)."""
+    largest_difference: float | None
+    """To the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
     flops: int
     stored_bytes: int
-    """All its files in the cache."""
+    """All its files."""
     loaded_bytes: int | None = None
     """Memory with all segments loaded (runtime/models/memory_use.py); None: not measured."""
     stage_reference_s: tuple[float, ...]
@@ -60,11 +64,18 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     """A built model."""
 
     name: str
+    version: str
     directory: str
     exit_ends: tuple[int, ...]
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
     variants: dict[str, VariantReport]
+    inputs: tuple[TensorType, ...]
+    outputs: tuple[TensorType, ...]
+    settings: list[Setting]
+    """These three are empty for a network that drlctl has trained."""
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
 
 
 def build_model(target: str, source: str, options: BuildOptions, progress: Progress) -> Built:
@@ -78,13 +89,20 @@ def build_model(target: str, source: str, options: BuildOptions, progress: Progr
     if options != BuildOptions() or ":" in target:
         raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
     import_from_here()
-    return report(ensure_model(find_spec(target).name, progress=progress))
+    return report(ensure_model(target, progress=progress))
 
 
 def add_model(target: str, options: AddOptions, progress: Progress) -> Built:
-    """Build and register a trained network, without training it.  Raises like `add_spec` and `build_spec`."""
+    """Build and register a trained network, without training it; or copy the folder of a built model.
+
+    Raises like `add_spec`, `build_own` and `add_folder`.
+    """
+    if (Path(target) / MANIFEST_NAME).exists():
+        if options != AddOptions():
+            raise InvalidConfig(f"{target} is a built model, which is added as it is; leave out the options")
+        return report(add_folder(Path(target)))
     require("train")
-    from drlctl.runtime.models.custom_spec import add_spec
+    from drlctl.runtime.models.added.spec import add_spec
 
     import_from_here()
     return _build(add_spec(target, options), progress)
@@ -102,7 +120,7 @@ def choose_model(data: str, model: str, options: BuildOptions, progress: Progres
         if options != BuildOptions():
             raise InvalidConfig("--variants and --epochs have an effect only with --data")
         if model:
-            ensure_model(find_spec(model).name, progress=progress)
+            ensure_model(model, progress=progress)
         return model
     target = model or DEFAULT_ARCHITECTURE
     name = default_name(target, data)
@@ -148,6 +166,8 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     import_from_here()
     before = report(ensure_model(name, progress=progress), measure_memory=True)
     after = _build(spec, progress)
+    if variant not in after.variants:
+        raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
     return before, report(Path(after.directory), measure_memory=True)
 
 
@@ -155,7 +175,19 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
     """The figures of a built model, from its manifest and its answers to the test split."""
     manifest = load_manifest(directory)
     variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
-    return Built(name=manifest.model, directory=str(directory), exit_ends=manifest.exit_ends, answer=manifest.answer, variants=variants)
+    return Built(
+        name=manifest.model,
+        version=manifest.version,
+        directory=str(directory),
+        exit_ends=manifest.exit_ends,
+        answer=manifest.answer,
+        variants=variants,
+        inputs=manifest.own_inputs,
+        outputs=manifest.own_outputs,
+        settings=describe(manifest),
+        notes=manifest.notes,
+        warnings=manifest.warnings,
+    )
 
 
 def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
@@ -168,11 +200,7 @@ def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
 
 
 def _build(spec: ModelSpec, progress: Progress) -> Built:
-    """Build and register a model.  A specification that cannot be built is not registered."""
-    check_name(spec.name)
-    directory = build_spec(spec, progress=progress)
-    register(spec)
-    return report(directory)
+    return report(build_own(spec, progress=progress))
 
 
 def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_memory: bool) -> VariantReport:
@@ -180,6 +208,7 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
     return VariantReport(
         accuracy=info.accuracy.get("test", ()),
         mean_score=info.mean_score.get("test", ()),
+        largest_difference=info.largest_difference,
         num_parameters=info.num_parameters,
         flops=info.flops,
         stored_bytes=info.stored_bytes,

@@ -17,10 +17,11 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidModel, InvalidPredictor, UnknownModel
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.difficulty import DifficultyCard
+from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.build import find_model
 from drlctl.runtime.models.difficulty import read_difficulty
-from drlctl.runtime.models.registry import find_spec, names
+from drlctl.runtime.models.registry import find_spec, known_spec, names
 from drlctl.runtime.models.variant_names import AddOptions
 from drlctl.runtime.models.zoo import ModelSpec
 
@@ -36,10 +37,14 @@ log = logging.getLogger(__name__)
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """One model, with its manifest if it is built."""
 
-    spec: ModelSpec
-    directory: str | None
-    """None if it is not built yet."""
-    manifest: Manifest | None
+    name: str
+    variants: tuple[str, ...]
+    spec: ModelSpec | None
+    """None for a model that was added as a folder."""
+    version: str | None = None
+    """This and the next two are None if it is not built yet."""
+    directory: str | None = None
+    manifest: Manifest | None = None
     difficulty: DifficultyCard | None = None
     """How well errors are predicted from the input; None until `drlctl profile` has fitted that."""
 
@@ -85,10 +90,20 @@ def list_models() -> list[Entry]:
 
 def show_model(name: str) -> Entry:
     """One model.  Raises UnknownModel with the names of all models."""
-    directory, spec = find_model(name), find_spec(name)
+    directory = find_model(name)
     if directory is None:
-        return Entry(spec=spec, directory=None, manifest=None)
-    return Entry(spec=spec, directory=str(directory), manifest=load_manifest(directory), difficulty=_difficulty(directory))
+        spec = find_spec(name)
+        return Entry(name=name, variants=spec.variants, spec=spec)
+    manifest = load_manifest(directory)
+    return Entry(
+        name=name,
+        variants=tuple(manifest.variants),
+        spec=known_spec(name),
+        version=manifest.version,
+        directory=str(directory),
+        manifest=manifest,
+        difficulty=_difficulty(directory),
+    )
 
 
 def _difficulty(directory: Path) -> DifficultyCard | None:
@@ -112,6 +127,8 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
     import_from_here()
     spec = _spec_to_split(target, shape, dtype)
     inputs = draw_examples(spec.input, 1, np.random.default_rng(spec.fit.seed), tuple(spec.further_inputs.values())).inputs(0)
+    if spec.is_untouched:
+        inputs = list(OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert(inputs))
     model, num_parameters = _export(spec, inputs)
     candidates, chosen = find_stages(model, spec.cuts, max_stages or max(spec.max_stages, len(model.graph.output)), inputs)
     ends = stage_at(model, chosen).exit_ends
@@ -131,7 +148,7 @@ def _spec_to_split(target: str, shape: str, dtype: str) -> ModelSpec:
         first, further = parse_inputs(shape, dtype)
         return ModelSpec(name="network", factory=target, input=first, further_inputs=further, variants=("fp32",))
     if Path(target).is_file():
-        from drlctl.runtime.models.custom_spec import add_spec
+        from drlctl.runtime.models.added.spec import add_spec
 
         given, further = parse_inputs(shape, dtype) if shape else (None, {})
         return add_spec(target, AddOptions(name="network", shape=given.shape if given else (), further_inputs=further))
@@ -144,15 +161,17 @@ def _export(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[onnx.ModelPr
     """The graph of an untrained network or of an ONNX file, and its number of parameters."""
     import torch
 
+    from drlctl.runtime.models.added.onnx_file import graph_size, read_graph, without_maps
+    from drlctl.runtime.models.builder import prepared
     from drlctl.runtime.models.export import export_graph
-    from drlctl.runtime.models.imported_graph import graph_size, import_graph
     from drlctl.runtime.models.network_variants import make_untrained
 
     if spec.graph:
-        model = import_graph(spec)
+        model, _ = prepared(spec, without_maps(read_graph(Path(spec.graph))), inputs)
         return model, graph_size(model)[0]
     form = make_untrained(spec, 0, inputs)
-    return export_graph(form.network, [torch.from_numpy(each) for each in inputs], tuple(spec.inputs)), form.num_parameters
+    model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs))
+    return prepared(spec, model, inputs)[0] if spec.is_untouched else model, form.num_parameters
 
 
 def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpec]]:

@@ -25,8 +25,9 @@ from drlctl.envs.system import JobReport, Step
 from drlctl.envs.workload import BACKGROUND_ID, BackgroundConfig, background_decision, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
-from drlctl.runtime.inference.quality import CLASS, KINDS
+from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import (
     TIERS,
     Decided,
@@ -156,8 +157,9 @@ class LiveSystem:
         """The systems of other devices on the same nodes."""
         self.num_requests = scenario.workload.num_requests
         self._examples, self._profile, self._nodes = examples, profile, nodes
-        self._judged = KINDS[manifest.answer] if manifest.answer != CLASS and examples.has_labels else None
+        self._judged = kind_of(manifest) if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answers whose tensors are needed to compute their quality; None for classes."""
+        self._version = manifest.version
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
         self._pending: deque[_PendingDecision] = deque()
@@ -350,6 +352,7 @@ class LiveSystem:
                 max_similarity=self.scenario.workload.max_similarity,
                 fresh=self._fresh,
                 with_output=self._judged is not None,
+                version=self._version,
             )
             self._send(self._device, to_frames(submit, inputs))
         while episode.next_background < len(episode.background_s) and episode.background_s[episode.next_background] <= now_s:
@@ -470,6 +473,7 @@ def launch_live(
         *model_dirs,
         entry=entry,
         cost_model=cost_model,
+        max_similarity=scenario.workload.max_similarity,
         num_devices=scenario.num_devices,
         training=access_for([scenario.fit]),
     )

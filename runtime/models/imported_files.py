@@ -1,20 +1,22 @@
-"""Copies of a user's weights, ONNX files and examples in the cache.  Each file's name is the SHA-256 of its content."""
+"""Copies of a user's weights, ONNX files and examples, beside the user's models.  Each file's name is the SHA-256 of its content."""
 
 from __future__ import annotations
 
 import hashlib
 import pickle
+from collections.abc import Collection
 from pathlib import Path
 
+import onnx
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load as load_state
 from safetensors.torch import save as save_state
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import models_dir, write_atomically
 from drlctl.runtime.models.datasets.arrays import read_arrays
-from drlctl.runtime.models.imported_graph import read_graph
+from drlctl.runtime.models.registry import IMPORTED
 from drlctl.runtime.models.state_dicts import find_state
 
 
@@ -34,19 +36,19 @@ def import_weights(path: Path, cache: Path | None = None) -> Path:
     return _keep(save_state(find_state(state, path)), ".safetensors", cache)
 
 
-def import_graph_file(path: Path, cache: Path | None = None) -> Path:
-    """Copy an ONNX file, with external data inside.  Raises InvalidModel like `read_graph`."""
-    return _keep(read_graph(path).SerializeToString(deterministic=True), ".onnx", cache)
+def import_graph(model: onnx.ModelProto, cache: Path | None = None) -> Path:
+    """Copy an ONNX model, which has its weights inside."""
+    return _keep(model.SerializeToString(deterministic=True), ".onnx", cache)
 
 
-def import_example(path: Path, cache: Path | None = None) -> Path:
-    """Copy a file of arrays.  Raises InvalidDataset like `read_arrays`."""
-    read_arrays(path)
+def import_example(path: Path, names: Collection[str] = (), cache: Path | None = None) -> Path:
+    """Copy a file of arrays for the inputs `names`.  Raises InvalidDataset like `read_arrays`."""
+    read_arrays(path, names)
     return _keep(path.read_bytes(), path.suffix, cache)
 
 
 def _keep(data: bytes, suffix: str, cache: Path | None) -> Path:
-    path = (cache or cache_dir()) / "imported" / f"{hashlib.sha256(data).hexdigest()}{suffix}"
+    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(data).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, data)
     return path

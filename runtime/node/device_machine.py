@@ -31,6 +31,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, MalformedMessage
+from drlctl.runtime.inference.answers import best_class, is_answer
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.tenancy import Refusal
@@ -219,27 +220,36 @@ class DeviceMachine(NodeMachine):
 
     def _check_submit(self, submit: Submit, payload: Payload) -> None:
         manifest = self.models.find(submit.model)
+        if submit.version and submit.version != manifest.version:
+            raise InvalidInput(
+                f"the device has version {manifest.version} of {submit.model}, but the client expects {submit.version};"
+                " connect again to use the device's version"
+            )
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
         if self.identity.tenancy.lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY:
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
         if submit.decision is not None:
-            self._check_decision(submit.decision, self._max_similarity(submit))
+            self._check_decision(submit.decision, submit.model, self._max_similarity(submit))
 
     def _max_similarity(self, submit: Submit) -> float:
+        """The strictest of the limits of the device, the tenant and the request."""
         tenancy = self.identity.tenancy
         lane = tenancy.lane(submit.tenant)
-        return min([submit.max_similarity, *(tenant.max_similarity for tenant in tenancy.tenants if tenant.name == lane)])
+        of_tenant = (tenant.max_similarity for tenant in tenancy.tenants if tenant.name == lane)
+        return min(self.identity.max_similarity, submit.max_similarity, *of_tenant)
 
-    def _check_decision(self, decision: Decision, max_similarity: float) -> None:
-        """Raise InvalidInput if the model cannot carry out the decision, or if it sends more than the request allows."""
-        manifest = self.models.check(decision)
+    def _check_decision(self, decision: Decision, model: str, max_similarity: float) -> None:
+        """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
+        manifest = self.models.find(model)
+        manifest.check(decision)
         similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
         if similarity > max_similarity:
+            self.counters["over_max_similarity"] += 1
             raise InvalidDecision(
                 f"decision {decision.label()} sends data from which the picture can be rebuilt with an SSIM of {similarity:.2f};"
-                f" this request allows at most {max_similarity:.2f}"
+                f" this request allows at most {max_similarity:.2f} (max_similarity): compute more stages on the device"
             )
 
     def _fault_answer(self, message: Message) -> Message | None:
@@ -337,7 +347,7 @@ class DeviceMachine(NodeMachine):
             self.counters["late_decisions"] += 1
             return []
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             return self._fall_back(request_id, at_s)
@@ -355,7 +365,7 @@ class DeviceMachine(NodeMachine):
         alone, decide = self._device_only[task.model], self._fallbacks.get(task.model)
         decision = decide(observation) if decide is not None and task.num_losses < 2 else alone
         try:
-            self._check_decision(decision, task.max_similarity)
+            self._check_decision(decision, task.model, task.max_similarity)
         except InvalidInput:
             self.counters["bad_decisions"] += 1
             decision = alone
@@ -467,6 +477,7 @@ class DeviceMachine(NodeMachine):
             max_similarity=task.max_similarity,
             difficulty=task.difficulty,
             job=job,
+            version=self.models.versions[task.model],
         )
 
     def _job_view(self, at_s: float) -> JobView | None:
@@ -495,6 +506,10 @@ class DeviceMachine(NodeMachine):
         known: dict[str, NodeTelemetry] = {node.tier: node for node in self.telemetry(at_s)}
         for tier in self._avoided(task, at_s):
             known.pop(tier, None)
+        other = self._up.other_version(self.models.find(task.model), with_cloud=True) if self._up is not None else None
+        if other is not None:
+            known.pop(other.tier, None)
+            known.pop("cloud", None)  # the way to the cloud leads through the edge
         device, edge, cloud = (_node_view(known[tier], own[index]) if tier in known else UNKNOWN_NODE for index, tier in enumerate(TIERS))
         return device, edge, cloud
 
@@ -533,36 +548,28 @@ class DeviceMachine(NodeMachine):
         self.counters["results"] += 1
         self._cache.keep(task, logits, exit, at_s)
         wanted = answer if task.with_output else ()
-        if not self.models.find(task.model).classes:
+        found = self._meaning(task.model, answer)
+        if found is None:
             return [self._outcome(task, "ok", "", at_s, output=wanted)]
-        best, confidence = self._meaning(answer[0])
+        best, confidence = found
         given = StreamAnswer(prediction=best, confidence=confidence, exit=exit)
         if self._streams is not None and task.stream is not None and task.filter_result is not None and task.reused != "cache-similar":
             self._streams.processed(task.stream, task.filter_result, given)  # answers of similar inputs would spread their errors
         return [self._outcome(task, "ok", "", at_s, prediction=best, confidence=confidence, output=wanted)]
 
     def _answer(self, task: DeviceTask, logits: Payload, exit: int) -> tuple[np.ndarray, ...] | None:
-        """The tensors of the exit's answer, such as logits; None if they have wrong sizes or are not finite."""
+        """The tensors of the exit's answer, such as logits; None unless the model can have computed them."""
         manifest = self.models.find(task.model)
         if task.decision is None or not 0 <= exit < len(manifest.exit_ends):
             return None
-        sizes = [math.prod(spec.shape) for spec in manifest.variants[task.decision.variant].outputs[exit]]
-        if [math.prod(spec.shape) for spec in logits.specs] != sizes:
-            return None
         try:
-            tensors = unpack(logits).tensors
+            tensors = tuple(unpack(logits).tensors)
         except MalformedMessage:
             return None
-        if not all(np.isfinite(tensor).all() for tensor in tensors):
-            return None
-        return tuple(tensors)
+        return tensors if is_answer(manifest, task.decision.variant, exit, tensors) else None
 
-    def _meaning(self, logits: np.ndarray) -> tuple[int, float]:
-        """The most likely class, and its softmax probability."""
-        scores = logits.reshape(-1).astype(np.float64)
-        shares = np.exp(scores - scores.max())
-        best = int(scores.argmax())
-        return best, float(shares[best] / shares.sum())
+    def _meaning(self, model: str, answer: tuple[np.ndarray, ...]) -> tuple[int, float] | None:
+        return best_class(self.models.find(model), answer)
 
     def _fail(self, task: Task, status: Status, message: str, at_s: float) -> list[Instruction]:
         assert isinstance(task, DeviceTask)

@@ -33,13 +33,12 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
-from drlctl.runtime.inference.cache import content_version
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport, Tier
-from drlctl.runtime.messages.common import NotNegative
+from drlctl.runtime.messages.common import Fraction, NotNegative
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.device_machine import DeviceMachine, Fallback
@@ -81,9 +80,10 @@ from drlctl.runtime.protocol.events import (
     UseControllers,
     UseEdges,
 )
-from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.identity import ForOneVersion, HostedModels, Identity
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.tasks.federated import TrainerTask
@@ -129,6 +129,8 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Device only: address of the controller for clients without an episode."""
     cost_model: FilePath = ""
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
+    max_similarity: Fraction = 1.0
+    """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""
@@ -182,6 +184,7 @@ def build_machine(
         has_fixed_times=tier.emulated,
         max_waiting=tier.max_waiting,
         tenancy=tier.tenancy,
+        max_similarity=config.max_similarity,
         batching=tier.batching,
         fixed_fractions=fixed_fractions or {},
         slowdowns_above=tuple(above),
@@ -218,8 +221,9 @@ def build_machine(
             handover=tier.handover,
             trusts=_trust(config),
         )
-    versions = {manifest.model: content_version(manifest) for manifest in models}
-    edges = EdgeChoice(config.name, versions, config.above, _trust(config), discovers=config.discover)
+    if isinstance(fallback, ForOneVersion):
+        fallback.check_version(models.find(models.names[0]))
+    edges = EdgeChoice(config.name, models.versions, config.above, _trust(config), discovers=config.discover)
     return (DeviceMachine if upstream is None else partial(RoamingDevice, edges))(
         identity,
         models,
@@ -673,5 +677,5 @@ def main(argv: list[str] | None = None) -> int:
     try:
         return run_node(load_node_config(parser.parse_args(argv).config))
     except DrlctlError as exc:
-        sys.stderr.write(f"error: {exc}\n")
+        sys.stderr.write(f"error: {printable_block(str(exc))}\n")
         return exc.exit_code

@@ -6,6 +6,7 @@ Overheads are 0 in its profiles. envs/simulation/calibration.py fits them to rec
 from __future__ import annotations
 
 import datetime
+import math
 import platform
 import statistics
 from collections.abc import Mapping, Sequence
@@ -17,11 +18,13 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import SPLITS, load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.host.steal import least_disturbed
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.messages import TIERS, Decision, LinkView, Result, Span, Tier, Work
 from drlctl.runtime.models.similarity import distance_correlation
 from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference
@@ -98,13 +101,14 @@ def measure_profile(
             variants[variant] = msgspec.structs.replace(info, codecs=profile_codecs(engine, model_dir, variant, info, names))
     return Profile(
         model=manifest.model,
+        model_version=manifest.version,
         scenario=scenario,
         scenario_digest=scenario_digest,
         measured_on=platform.node(),
         measured_at=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         takes_pictures=manifest.pictures is not None,
         files=_profile_files(engine, model_dir, variants),
-        classes=manifest.classes,
+        classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
         variants=variants,
         result_bytes=_result_bytes(manifest),
@@ -169,7 +173,8 @@ def _work_bytes(manifest: Manifest, variant: str, cut: int) -> int:
     exit = len(manifest.exit_ends) - 1
     decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit)
     tensors = [np.zeros(spec.shape, dtype=spec.dtype) for spec in manifest.variants[variant].cuts[cut]]
-    return num_bytes(to_frames(Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1), tensors))
+    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
+    return num_bytes(to_frames(work, tensors))
 
 
 def _result_bytes(manifest: Manifest) -> int:
@@ -190,13 +195,14 @@ def cut_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, .
         return values
 
     every = map_in_threads(values_at_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
-    raw, *inner = (np.stack(values) for values in zip(*every, strict=True))
+    raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))
     return (1.0, *(distance_correlation(raw, values) for values in inner))
 
 
 def _flat(tensors: Sequence[np.ndarray]) -> np.ndarray:
     room = LEAKAGE_VALUES // len(tensors)
-    return np.concatenate([tensor.reshape(-1)[:: 1 + (tensor.size - 1) // room].astype(np.float32) for tensor in tensors])
+    values = [tensor.reshape(-1)[:: max(1, math.ceil(tensor.size / room))].astype(np.float32) for tensor in tensors]
+    return np.nan_to_num(np.concatenate(values), posinf=0.0, neginf=0.0)
 
 
 def _link_profile(links: tuple[LinkView, ...], index: int) -> LinkProfile:

@@ -14,7 +14,8 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, content_version, question_of
+from drlctl.runtime.inference.answers import is_answer
+from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, question_of
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
@@ -43,8 +44,6 @@ class RequestCache:
     def __init__(self, config: CacheConfig | None, models: HostedModels) -> None:
         self._models = models
         self._cache = ResultCache(config) if config is not None else None
-        self.versions: dict[str, str] = {}
-        """Model -> its content version."""
         self._by_similarity = config is not None and config.max_distance is not None
         self._sketchers: dict[str, Sketcher] = {}
         for manifest in models:
@@ -52,7 +51,6 @@ class RequestCache:
 
     def add(self, manifest: Manifest) -> None:
         """Cache the answers of this model too."""
-        self.versions[manifest.model] = content_version(manifest)
         if self._by_similarity:
             self._sketchers[manifest.model] = Sketcher(manifest.inputs)
 
@@ -66,14 +64,16 @@ class RequestCache:
     ) -> Inspect:
         """The instruction to inspect a request's input, the tensors of cut `stage`. Fresh requests get no fingerprint."""
         manifest = self._models.find(_model_of(task))
+        is_file = stage == 0 and manifest.is_file(task.payload.specs)
+        is_typical = is_file or (stage == 0 and task.payload.specs == manifest.inputs)  # others have other sizes or ranges of values
         return Inspect(
             request_id=task.request_id,
             payload=task.payload,
-            file_for=manifest if stage == 0 and manifest.is_file(task.payload.specs) else None,
+            file_for=manifest if is_file else None,
             digest=self.in_use and not task.fresh,
-            sketcher=self._sketchers.get(manifest.model) if stage == 0 else None,
-            thumbnail_side=thumbnail_side,
-            difficulty=difficulty,
+            sketcher=self._sketchers.get(manifest.model) if is_typical else None,
+            thumbnail_side=thumbnail_side if is_typical else 0,
+            difficulty=difficulty if is_typical else None,
             slowdown=slowdown,
         )
 
@@ -81,8 +81,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
-        manifest, version = self._models.of(decision), self.versions[decision.model]
-        task.question = question_of(manifest, decision, tenant=task.tenant, stage=stage, version=version)
+        task.question = question_of(self._models.of(decision), decision, tenant=task.tenant, stage=stage)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
             return None
@@ -110,7 +109,7 @@ class RequestCache:
     def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
         question, key = stored.question, stored.key
-        if self._cache is None or self.versions.get(question.model) != question.version or len(stored.tensors) < 2:
+        if self._cache is None or self._models.versions.get(question.model) != question.version or len(stored.tensors) < 2:
             return False
         *answer, exit = stored.tensors
         if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not self._fits(question.model, answer):
@@ -139,7 +138,10 @@ class RequestCache:
         return tensors if self._fits(model, tensors) else []
 
     def _fits(self, model: str, tensors: list[np.ndarray]) -> bool:
-        num_classes = len(self._models.find(model).classes)
+        manifest = self._models.find(model)
+        if manifest.own_outputs:
+            return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
+        num_classes = len(manifest.classes)
         fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
         return fits and all(np.isfinite(tensor).all() for tensor in tensors)
 

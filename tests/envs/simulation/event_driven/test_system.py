@@ -69,3 +69,10 @@ def test_invalid_calls_are_refused() -> None:
     background = msgspec.structs.replace(scenario.background, variant="unheard-of")
     with pytest.raises(InvalidProfile, match="unheard-of"):
         EventSystem(msgspec.structs.replace(scenario, background=background), make_profile())
+
+
+def test_the_device_has_the_privacy_limit_of_the_scenario() -> None:
+    """Its observations have it, although the simulated client asks for none."""
+    scenario = steady(1.0, 0.0, 5)
+    private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
+    assert EventSystem(private, make_profile()).reset(SEED).observation.max_similarity == 0.0
