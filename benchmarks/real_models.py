@@ -74,6 +74,8 @@ class Model(NamedTuple):
     inputs: str
     num_inputs: int
     options: str = ""
+    classes: str = ""
+    """The content of classes.txt."""
 
 
 def our_class(ask: Ask, request: Any) -> list[Found]:
@@ -211,17 +213,18 @@ def file_types(_path: str) -> Pipeline:
     return Pipeline(lambda file: [Found(result.output.label.value, result.score) for result in model.identify_paths([file])])
 
 
-ULTRAFACE = "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128 --boxes ssd --classes background,face"
-YOLOX = "--fit pad --padding 114 --interpolation opencv --bgr --scale 1 --mean 0 --std 1 --boxes yolox --classes character"
+ULTRAFACE = "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128 --boxes ssd --classes classes.txt"
+YOLOX = "--fit pad --padding 114 --interpolation opencv --bgr --scale 1 --mean 0 --std 1 --boxes yolox --classes classes.txt"
 MODELS = (
     Model("ResNet-18", "timm", "hf://timm/resnet18.a1_in1k", timm_classes, "photographs", 100),
     Model("ResNet-50", "Microsoft", "hf://microsoft/resnet-50", picture_classes, "photographs", 100),
     Model("ViT-B", "Google", "hf://google/vit-base-patch16-224", picture_classes, "photographs", 45),
     Model("DETR", "Meta", "hf://facebook/detr-resnet-50", picture_objects, "photographs", 15),
     Model("UltraFace", "Linzaer", "vision/../models/onnx/version-RFB-320.onnx", ultraface, "people", 24,
-          f"{ULTRAFACE} --min-confidence 0.7 --max-overlap 0.3"),
+          f"{ULTRAFACE} --min-confidence 0.7 --max-overlap 0.3", "background\nface"),
     Model("YOLOv8n", "notAI.tech, Ultralytics", "nudenet/320n.onnx", ultralytics, "people", 24),
-    Model("YOLOX", "ddddocr", "ddddocr/common_det.onnx", characters, "pages", 8, f"{YOLOX} --min-confidence 0.1 --max-overlap 0.45"),
+    Model("YOLOX", "ddddocr", "ddddocr/common_det.onnx", characters, "pages", 8,
+          f"{YOLOX} --min-confidence 0.1 --max-overlap 0.45", "character"),
     Model("OCR-int8", "ddddocr", "ddddocr/common_old.onnx", captcha, "words", 45),
     Model("PP-OCRv4-det", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_det_infer.onnx", lines, "pages", 8),
     Model("PP-OCRv4-rec", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_rec_infer.onnx", lines, "pages", 8),
@@ -337,9 +340,10 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
     pipeline = model.pipeline(target.removeprefix("hf://"))
     expected = makers_answers(pipeline, target, files, folder)
 
-    data = folder / "examples.npz" if (folder / "examples.npz").exists() else folder / "examples"
-    command = [*DRLCTL, "models", "add", target, "--name", model.name, "--unlabelled", str(data), "--variants", "fp32", "--json"]
-    added = json.loads(subprocess.run([*command, *model.options.split()], stdout=subprocess.PIPE, check=True).stdout)
+    (folder / "classes.txt").write_text(model.classes)
+    data = "examples.npz" if (folder / "examples.npz").exists() else "examples"
+    command = [*DRLCTL, "models", "add", target, "--name", model.name, "--unlabelled", data, "--variants", "fp32", "--json"]
+    added = json.loads(subprocess.run([*command, *model.options.split()], cwd=folder, stdout=subprocess.PIPE, check=True).stdout)
     num_stages = added["exit_ends"][-1]
     differences: list[float] = []
 
@@ -372,7 +376,7 @@ def main() -> None:
     parser.add_argument("inputs", type=Path)
     parser.add_argument("names", nargs="*", help=f"all by default: {', '.join(model.name for model in MODELS)}")
     arguments = parser.parse_args()
-    os.environ["DRLCTL_CACHE"] = str(arguments.work / "cache")
+    os.environ["DRLCTL_CACHE"] = str(arguments.work.resolve() / "cache")
     sys.path.append(str(arguments.inputs / "ultraface"))
     print("| model | maker | options needed | stages | inputs | same answer | largest difference |\n|---|---|---|---|---|---|---|")
     for model in MODELS:
