@@ -25,6 +25,7 @@ from benchmarks import (
     isolation,
     keys,
     loading,
+    onnx_operators,
     overhead,
     reuse,
     sim_speed,
@@ -44,7 +45,9 @@ BENCHMARKS = by_name(
     batching, catalogue, codecs, convergence, daemon, difficulty, fit, handover, isolation, keys,
     loading, overhead, reuse, sim_speed, throughput, train_and_serve,
 )  # fmt: skip
-LONG_BENCHMARKS = by_name(baselines, compression, edges, fit_accuracy, fit_compression, fit_kills, fit_tau, int8_accuracy, transfer)
+LONG_BENCHMARKS = by_name(
+    baselines, compression, edges, fit_accuracy, fit_compression, fit_kills, fit_tau, int8_accuracy, onnx_operators, transfer
+)
 
 
 def first_lines(benchmarks: dict[str, ModuleType]) -> str:

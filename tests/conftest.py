@@ -28,6 +28,7 @@ TIMED = (
     "drlctl/serving/test_daemon",
     "drlctl/system/test_client",
     "drlctl/system/test_own_models",
+    "drlctl/system/test_right_answers",
     "drlctl/system/test_up",
     "envs/live/test_system",
     "envs/test_live_loading",

@@ -129,6 +129,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     if graph.weights:
         options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     if name == CPU:
+        options.log_severity_level = FATAL  # errors are raised too, and warnings are about how the graph was exported
         return ort.InferenceSession(graph.data, options, providers=[kind.full_name], enable_fallback=0)
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     chosen = {kind.device_option: device} if device else {}

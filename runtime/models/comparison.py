@@ -85,7 +85,8 @@ def _routes(
     end = engine.manifest.exit_ends[exit]
 
     def through(*cuts: int) -> Difference:
-        tensors, start = inputs, 0
+        tensors = [tensor.copy() for tensor in inputs]  # some operators change their inputs
+        start = 0
         try:
             for cut in cuts:
                 tensors = engine.run(variant, start, cut, None, tensors)

@@ -31,7 +31,8 @@ def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
         try:
-            found = dict(zip(outputs, session.run(outputs, dict(zip(inputs, tensors, strict=True))), strict=True))
+            feed = {name: tensor.copy() for name, tensor in zip(inputs, tensors, strict=True)}  # some operators change their inputs
+            found = dict(zip(outputs, session.run(outputs, feed), strict=True))
         except Exception as exc:  # as above
             shapes = ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in zip(inputs, tensors, strict=True))
             raise InvalidModel(

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import io
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
-from PIL import Image, ImageDraw
+from PIL import ExifTags, Image, ImageDraw
 
 from drlctl.runtime.errors import InvalidPicture
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.pictures import MAX_PIXELS, Frame, PictureFiles, are_grey, read_picture
+from drlctl.runtime.pictures import MAX_PIXELS, Frame, PictureFiles, PictureSpec, are_grey, read_header, read_picture
 
 ORIENTATION = 0x0112
 STORED_AS = {
@@ -127,6 +128,65 @@ def test_files_are_decoded_when_they_are_read() -> None:
     np.testing.assert_array_equal(np.asarray(chosen)[1], pictures[0])
     with pytest.raises(InvalidPicture, match="10 bytes"):
         pictures[2]
+
+
+@pytest.mark.parametrize(
+    ("spec", "placed"),
+    [
+        (PictureSpec(), (128, 64, -32, 0)),
+        (PictureSpec(resize=67), (134, 67, -35, -2)),
+        (PictureSpec(resize=67, rounding="down"), (134, 67, -35, -1)),
+        (PictureSpec(fit="stretch"), (64, 64, 0, 0)),
+        (PictureSpec(fit="letterbox"), (64, 32, 0, 16)),
+        (PictureSpec(fit="pad"), (64, 32, 0, 0)),
+    ],
+)
+def test_pictures_are_placed_as_computed_by_hand(spec: PictureSpec, placed: tuple[int, int, int, int]) -> None:
+    """The result is that of resizing the whole picture of 200 x 100 pixels and pasting it there.  Its corners can be found again."""
+    image = Image.fromarray(np.random.default_rng(0).integers(0, 256, (100, 200, 3), np.uint8))
+    frame = Frame(64, 64, spec)
+    width, height, left, top = placed
+    expected = Image.new("RGB", (64, 64), (114,) * 3)
+    expected.paste(image.resize((width, height), Image.Resampling.BILINEAR), (left, top))
+    assert frame.place(200, 100) == placed
+    np.testing.assert_allclose(np.int64(frame.fit(image)), np.int64(expected), atol=1)
+    inside = np.array([[left + width / 4, top + height / 2, left + width, top + 2 * height]])
+    np.testing.assert_allclose(frame.to_picture(inside, 200, 100), [[50, 50, 200, 100]])
+
+
+def test_opencv_interpolates_between_neighbours_only() -> None:
+    """Of eight pixels, the two results lie between the second and third, and between the sixth and seventh."""
+    row = Image.fromarray(np.uint8([[255, 10, 20, 255, 255, 40, 61, 255]]))
+    assert np.asarray(Frame(1, 2, PictureSpec(fit="stretch", interpolation="opencv")).fit(row)).tolist() == [[15, 51]]
+
+
+@pytest.mark.parametrize("fit", ["crop", "stretch", "letterbox", "pad"])
+@pytest.mark.parametrize("size", [(1, 5000), (5000, 1)])
+def test_a_thin_picture_is_never_enlarged_beyond_the_frame(fit: Any, size: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resized before the crop, it would have 250 million pixels."""
+    sizes, resize = [], Image.Image.resize
+    monkeypatch.setattr(Image.Image, "resize", lambda image, to, *more: sizes.append(to) or resize(image, to, *more))
+    Image.new("L", size).save(content := io.BytesIO(), "PNG")
+    assert read_picture(content.getvalue(), "RGB", Frame(224, 224, PictureSpec(fit=fit))).size == (224, 224)
+    assert max(map(max, sizes)) <= 224
+
+
+def test_a_picture_of_endless_rows_is_refused() -> None:
+    """Each row costs memory, however short it is."""
+    Image.new("1", (1, 70_000)).save(content := io.BytesIO(), "PNG")
+    with pytest.raises(InvalidPicture, match="65535 on a side"):
+        read_picture(content.getvalue(), "RGB", Frame(8, 8))
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "TIFF", "WEBP"])
+def test_the_header_has_the_size_of_the_upright_picture(kind: str) -> None:
+    """Boxes are scaled to it."""
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    Image.new("RGB", (40, 20)).save(content := io.BytesIO(), kind, exif=exif)
+    assert read_header(content.getvalue())[:2] == read_picture(content.getvalue(), "RGB").size == (20, 40)
+    letterboxed = read_picture(content.getvalue(), "L", Frame(8, 8, PictureSpec(fit="letterbox")))
+    assert np.asarray(letterboxed)[0].tolist() == [114, 114, 0, 0, 0, 0, 114, 114]
 
 
 def test_a_large_photograph_is_decoded_at_a_lower_resolution() -> None:

@@ -6,9 +6,11 @@ of a typical request, by which cuts are chosen.
 
 from __future__ import annotations
 
+import heapq
 import math
 import tempfile
 from collections.abc import Iterator, Sequence
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import get_args
 
@@ -22,6 +24,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import DType
 from drlctl.runtime.models.cut_points import node_flops
+from drlctl.runtime.models.staged_graph import read_by
 from drlctl.runtime.models.trial import FATAL, trial_session
 
 MIN_OPSET = 13
@@ -178,6 +181,7 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
         extent.Clear()
     for value in model.graph.output:
         value.type.tensor_type.ClearField("shape")
+    _sort(model.graph)
     model = _modern(model)
     if not precision(model):
         model = _folded(model)
@@ -221,6 +225,25 @@ def _copy(model: onnx.ModelProto) -> onnx.ModelProto:
     copy = onnx.ModelProto()
     copy.CopyFrom(model)
     return copy
+
+
+def _sort(graph: onnx.GraphProto) -> None:
+    """Put each operator behind those whose results it reads, and keep the order otherwise.  ONNX Runtime accepts any order."""
+    producers = {name: index for index, node in enumerate(graph.node) for name in node.output if name}
+    sorter = TopologicalSorter(
+        {index: {producers[name] for name in read_by(node) if name in producers} for index, node in enumerate(graph.node)}
+    )
+    sorter.prepare()
+    ready: list[int] = []
+    nodes = []
+    while sorter.is_active():
+        for index in sorter.get_ready():
+            heapq.heappush(ready, index)
+        first = heapq.heappop(ready)
+        nodes.append(graph.node[first])
+        sorter.done(first)
+    del graph.node[:]
+    graph.node.extend(nodes)
 
 
 def _modern(model: onnx.ModelProto) -> onnx.ModelProto:

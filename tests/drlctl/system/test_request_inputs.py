@@ -11,9 +11,10 @@ import pytest
 from PIL import Image
 
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidInput, InvalidPicture, InvalidTensor
 from drlctl.runtime.messages import TensorSpec
-from drlctl.system.request_inputs import to_tensors
+from drlctl.system.request_inputs import Data, to_input
 from tests.runtime.models.datasets.test_sounds import RATE_HZ, save_sound
 
 IDS, MASK = np.arange(12).reshape(3, 4), np.ones((3, 4), dtype=np.int64)
@@ -38,6 +39,11 @@ def manifest(inputs: dict[str, TensorSpec], dataset: str = "") -> Manifest:
         dataset=dataset,
         built_on="here",
     )
+
+
+def to_tensors(data: Data, model: Manifest, **options: Any) -> list[np.ndarray]:
+    """The tensors of a request."""
+    return to_input(data, model, **options).tensors
 
 
 TEXTS = manifest({name: TensorSpec(shape=(1, 4), dtype="int64") for name in ("ids", "mask")})
@@ -71,6 +77,21 @@ def test_a_sound_is_read_at_the_rate_of_the_model(tmp_path: Path) -> None:
     np.testing.assert_array_equal(tensor, [[0.5, 0.5, 0.5, 0.5, 0, 0]])
     with pytest.raises(InvalidTensor, match=r"takes no \.wav files"):
         to_tensors(path, sounds)
+
+
+def test_what_the_model_does_not_get_is_noted(tmp_path: Path) -> None:
+    """The sides of a cropped picture, further frames, and the end of a long sound."""
+    Image.new("RGB", (40, 20)).save(tmp_path / "wide.png")
+    Image.new("RGB", (9, 9)).save(tmp_path / "film.gif", save_all=True, append_images=[Image.new("RGB", (9, 9), "red")])
+    assert to_input(tmp_path / "wide.png", PHOTOS).notes == ("the model saw only the centre, 50% of the picture",)
+    assert to_input(tmp_path / "wide.png", msgspec.structs.replace(PHOTOS, pictures=PictureInput(fit="letterbox"))).notes == ()
+    assert to_input(tmp_path / "film.gif", PHOTOS).notes == ("the model saw only the first of the file's frames",)
+    sounds = msgspec.structs.replace(manifest({"x": TensorSpec(shape=(1, RATE_HZ), dtype="float32")}), sampling_rate_hz=RATE_HZ)
+    path = save_sound(tmp_path / "long.wav", np.ones((3 * RATE_HZ, 1)))
+    assert to_input(path, sounds).notes == ("the model heard only the first 1 s of 3 s",)
+    any_length = msgspec.structs.replace(sounds, own_inputs=(TensorType(name="x", dtype="float32", shape=(1, None)),))
+    whole = to_input(path, any_length)
+    assert (whole.tensors[0].shape, whole.notes) == ((1, 3 * RATE_HZ), ())
 
 
 def test_only_models_of_digits_expect_drawings(tmp_path: Path) -> None:

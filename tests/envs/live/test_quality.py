@@ -16,8 +16,9 @@ from drlctl.envs.workload import draw_requests
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Decision, Outcome
-from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.added.settings import Settings
 from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.profiler import measure_profile
 from tests.runtime.models.answering_networks import unlabelled_pictures
@@ -40,7 +41,7 @@ def play(system: System, decision: Decision) -> list[Outcome]:
 
 def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None:
     """Live systems and simulators find the same answers right that the profile has, with and without a lossy codec."""
-    options = unlabelled_pictures(tmp_path / "pictures")
+    options = msgspec.structs.replace(unlabelled_pictures(tmp_path / "pictures"), settings=Settings(answer="map"))
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").of_model(manifest.model)

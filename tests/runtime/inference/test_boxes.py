@@ -2,63 +2,66 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.boxes import find_objects, match_objects
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.inference.boxes import LAYOUTS, find_objects, match_objects
 
-OBJECTS = np.float32([[10, 10, 30, 30, 2, 0.9], [30, 20, 60, 40, 0, 0.8]])
+SIZE = (64, 128)
+SIDES = np.array([128, 64, 128, 64])
+OBJECTS = np.float32([[10, 10, 30, 30, 2, 0.9], [30, 20, 60, 40, 1, 0.8]])
 """x1, y1, x2, y2, class, confidence."""
-CENTRED = np.float32([[20, 20, 20, 20], [45, 30, 30, 20]])
-"""The same boxes as centre and size."""
-UNSURE = np.float32([[5, 5, 4, 4]] * 4)
-"""Boxes without an object."""
+CENTRED = np.array([[20, 20, 20, 20], [45, 30, 30, 20], [5, 5, 4, 4]])
+CORNERS = np.array([*OBJECTS[:, :4], [3, 3, 7, 7]])
+SHARES = np.array([[0.02, 0.03, 0.9], [0.05, 0.8, 0.05], [0.01, 0.01, 0.01]])
+"""The same boxes, and one without an object."""
+REST = 1 - SHARES.sum(axis=1, keepdims=True)
 
 
-def yolo(confidences: Sequence[Sequence[float]]) -> np.ndarray:
-    """[1, N, 4 + K], the two objects and the boxes without one."""
-    return np.float32([np.hstack([np.vstack([CENTRED, UNSURE]), np.vstack([confidences, np.full((4, 3), 0.01)])])])
+def yolox() -> np.ndarray:
+    """The first object in the cell of column 2 and row 1 with stride 8, the second in that of column 1 and row 0 with stride 32."""
+    rows = np.zeros((128 + 32 + 8, 8))
+    rows[1 * 16 + 2] = [20 / 8 - 2, 20 / 8 - 1, np.log(20 / 8), np.log(20 / 8), 1, *SHARES[0]]
+    rows[128 + 32 + 1] = [45 / 32 - 1, 30 / 32, np.log(30 / 32), np.log(20 / 32), 1, *SHARES[1]]
+    return rows
 
 
-SHARES = yolo([[0, 0.1, 0.9], [0.8, 0, 0]])
-LOGITS = np.float32([[[0, 0, 5, 1], [5, 0, 0, 1], *[[0, 0, 0, 9]] * 4]])
-"""Three classes and "no object"."""
+ANSWERS = {
+    "yolov8": [np.hstack([CENTRED, SHARES]).repeat(2, axis=0).T],
+    "yolov5": [np.hstack([CENTRED, np.full((3, 1), 0.95), SHARES / 0.95]).repeat(2, axis=0)],
+    "yolox": [yolox()],
+    "rows": [np.vstack([OBJECTS[:, [0, 1, 2, 3, 5, 4]], np.zeros((8, 6))])],
+    "detr": [np.log(np.hstack([SHARES, REST])), CENTRED / SIDES],
+    "rt-detr": [np.log(SHARES / (1 - SHARES)), CENTRED / SIDES],
+    "ssd": [np.hstack([SHARES[:, :1] + REST, SHARES[:, 1:]]), CORNERS / SIDES],
+    "tensorflow": [(CORNERS / SIDES)[:, [1, 0, 3, 2]], np.array([2, 1, 0]), SHARES.max(axis=1)],
+    "torchvision": [CORNERS, np.array([2, 1, 0]), SHARES.max(axis=1)],
+}
 
 
-@pytest.mark.parametrize(
-    "answer",
-    [
-        pytest.param([SHARES.transpose(0, 2, 1).repeat(2, axis=2)], id="[1, 4 + K, N], each twice"),
-        pytest.param([np.insert(SHARES, 4, 1.0, axis=2).repeat(2, axis=1)], id="[1, N, 5 + K], each twice"),
-        pytest.param([np.float32([[*OBJECTS[:, [0, 1, 2, 3, 5, 4]], *np.zeros((8, 6))]])], id="[1, N, 6]"),
-        pytest.param([LOGITS, SHARES[..., :4] / 64], id="logits and boxes"),
-        pytest.param([OBJECTS[None, :, 4], OBJECTS[None, :, :4], OBJECTS[None, :, 5], np.float32([2])], id="boxes, classes, confidences"),
-    ],
-)
-def test_objects_are_found_in_every_layout(answer: list[np.ndarray]) -> None:
-    """Duplicates and unlikely objects are left out."""
-    found = find_objects(answer)
-    assert (found[:, 5] > 0).sum() == 2
-    scale = 64 if len(answer) == 2 else 1
-    np.testing.assert_allclose(found[:2, :5] * [scale, scale, scale, scale, 1], OBJECTS[:, :5], rtol=1e-5)
+def objects(layout: str, outputs: list[np.ndarray], **settings: float) -> np.ndarray:
+    """The objects in outputs without their batch axis."""
+    return find_objects([tensor[None] for tensor in outputs], Reading(outputs=tuple(range(len(outputs))), boxes=layout, **settings), SIZE)
 
 
-def test_a_background_class_is_no_object() -> None:
-    """Probabilities that sum to 1 have a class for "no object", which wins most candidates."""
-    shares = np.float32([[[0.1, 0.9], [0.3, 0.7], *[[0.95, 0.05]] * 4]])
-    corners = np.float32([[*OBJECTS[:, :4], *[[0, 0, 3, 3]] * 4]])
-    assert find_objects([shares, corners])[:3, 4:].tolist() == [[1, np.float32(0.9)], [1, np.float32(0.7)], [0, 0]]
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_objects_are_found_in_every_layout(layout: str) -> None:
+    """Duplicates, unlikely objects and the background are left out."""
+    np.testing.assert_allclose(objects(layout, ANSWERS[layout]), OBJECTS, rtol=1e-5)
 
 
-def test_a_crowded_picture_has_no_background() -> None:
-    """Logits have a class for "no object" even if it does not win most candidates."""
-    logits = np.float32([[*[[9, -2, -2, 1]] * 4, [-2, -2, -2, 9]]])
-    boxes = np.float32([[[10 * place, 0, 10 * place + 5, 5] for place in range(5)]])
-    found = find_objects([logits, boxes])
-    assert found[found[:, 5] > 0, 4].tolist() == [0] * 4
+def test_thresholds_are_those_of_the_model() -> None:
+    """Without suppression each object is there twice."""
+    assert len(objects("yolov8", ANSWERS["yolov8"], min_confidence=0.85)) == 1
+    assert len(objects("yolov8", ANSWERS["yolov8"], max_overlap=1.0)) == 4
+
+
+def test_no_object_of_a_crowd_is_dropped() -> None:
+    """There is no limit for their number."""
+    crowd = np.array([[3 * place, 5, 2, 2, 0.9] for place in range(700)])
+    assert len(objects("yolov8", [crowd.T])) == 700
 
 
 def test_f1_by_hand() -> None:
@@ -80,8 +83,12 @@ def test_pictures_without_objects() -> None:
     assert match_objects(OBJECTS, nothing) == match_objects(nothing, OBJECTS) == 0
 
 
-@pytest.mark.parametrize("shapes", [[(1, 10)], [(1, 3, 3)], [(1, 10, 3), (1, 10, 2)], [(1, 10, 4), (1, 5)]])
-def test_other_answers_are_refused(shapes: list[tuple[int, ...]]) -> None:
-    """The message has the expected layouts."""
-    with pytest.raises(InvalidInput, match="a detector's answer must"):
-        find_objects([np.zeros(shape, dtype=np.float32) for shape in shapes])
+@pytest.mark.parametrize(
+    ("layout", "outputs"),
+    [("yolov8", [np.zeros(10)]), ("yolov8", [np.full((56, 84), 20.0)]), ("rows", [np.zeros((10, 7))]), ("ssd", [SHARES, np.zeros((5, 4))])],
+    ids=["no table", "keypoints in place of probabilities", "a further column", "other numbers of boxes and scores"],
+)
+def test_other_answers_are_refused(layout: str, outputs: list[np.ndarray]) -> None:
+    """The message has the expected layout."""
+    with pytest.raises(InvalidTensor, match=f"a detector with the layout {layout} returns"):
+        objects(layout, outputs)

@@ -6,10 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, cosine_similarity, find_kind, mean_iou, relative_accuracy
-from drlctl.runtime.messages import TensorSpec
-
-PICTURE = (1, 3, 64, 64)
+from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, cosine_similarity, mean_iou, relative_accuracy
 
 
 def test_mean_iou_by_hand() -> None:
@@ -29,40 +26,25 @@ def test_similarities_by_hand() -> None:
     assert relative_accuracy(3 * expected, expected) == 0
 
 
-@pytest.mark.parametrize(
-    ("tensors", "taken", "kind"),
-    [
-        ({"output": (1, 10)}, PICTURE, "class"),
-        ({"image_embeds": (1, 512)}, PICTURE, "embedding"),
-        ({"last_hidden_state": (1, 197, 768), "pooler_output": (1, 768)}, PICTURE, "embedding"),
-        ({"logits": (1, 21, 64, 64)}, PICTURE, "map"),
-        ({"out": (1, 21, 64, 64), "aux": (1, 21, 64, 64)}, PICTURE, "map"),
-        ({"logits": (1, 12, 9)}, (1, 12), "sequence"),
-        ({"logits": (1, 10, 5), "pred_boxes": (1, 10, 4), "last_hidden_state": (1, 10, 32)}, PICTURE, "boxes"),
-        ({"output0": (1, 84, 84)}, PICTURE, "boxes"),
-        ({"output0": (1, 6, 84)}, PICTURE, "boxes"),
-        ({"output0": (1, 252, 7)}, PICTURE, "boxes"),
-        ({"output0": (1, 300, 6)}, PICTURE, "boxes"),
-        ({"boxes": (1, 50, 4), "scores": (1, 50), "classes": (1, 50)}, PICTURE, "boxes"),
-        ({"picture": (1, 3, 64, 64)}, PICTURE, "tensors"),
-        ({"depth": (1, 64, 64)}, PICTURE, "tensors"),
-        ({"age": (1, 1)}, PICTURE, "tensors"),
-        ({"age": (1, 2), "name": (1, 3)}, PICTURE, "tensors"),
-    ],
-)
-def test_kinds_are_found_from_shapes(tensors: dict[str, tuple[int, ...]], taken: tuple[int, ...], kind: str) -> None:
-    """Names matter only for embeddings."""
-    answer = {name: TensorSpec(shape=shape, dtype="float32") for name, shape in tensors.items()}
-    assert find_kind(answer, TensorSpec(shape=taken, dtype="uint8")) == kind
-
-
 def test_classes_in_the_answer_are_a_map_or_sequence() -> None:
     """Some networks return the classes in place of logits."""
     for shape, kind in (((1, 64, 64), "map"), ((1, 12), "sequence"), ((1,), "sequence")):
-        spec = TensorSpec(shape=shape, dtype="int64")
-        assert find_kind({"output": spec}, TensorSpec(shape=PICTURE, dtype="uint8")) == kind
         answer = [np.ones(shape, dtype=np.int64)]
         assert KINDS[kind].is_right(answer, KINDS[kind].summarise(answer))
+
+
+def test_several_labels_by_hand() -> None:
+    """One of the three labels that either has is shared."""
+    kind = KINDS["labels"]
+    assert kind.grade([np.array([[0.9, 0.6, 0.1, 0.2]])], kind.summarise([np.array([[0.7, 0.4, 0.8, 0.0]])])) == pytest.approx(1 / 3)
+
+
+def test_answers_of_other_sizes_are_compared() -> None:
+    """Values that one of them lacks count as 0."""
+    kind = KINDS["tensors"]
+    reference = kind.summarise([np.array([3.0, 4.0])])
+    assert kind.grade([np.array([3.0])], reference) == pytest.approx(1 - 4 / 5)
+    assert kind.grade([np.empty((0, 3))], reference) == 0
 
 
 @pytest.mark.parametrize("channels_last", [False, True])

@@ -16,8 +16,9 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.added.settings import Settings
 from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.variant_names import AddOptions
 
 COLOURS = {"blue": (20, 30, 200), "green": (20, 190, 40), "red": (210, 30, 30)}
@@ -78,7 +79,8 @@ def weights(tmp_path: Path) -> str:
 
 def options(pictures: Path, **changes: object) -> AddOptions:
     """Options for the labelled pictures."""
-    return AddOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "mean": MEAN, "std": STD} | changes))
+    settings = {"mean": MEAN, "std": STD} | {name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes}
+    return AddOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
 
 
 def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str, tmp_path: Path) -> None:
@@ -97,9 +99,8 @@ def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str
 
 
 def test_unlabelled_pictures_measure_the_agreement(pictures: Path, weights: str, tmp_path: Path) -> None:
-    """Labels are the answers of the fp32 network, with the names of a file."""
-    (tmp_path / "names.txt").write_text("\n".join(COLOURS))
-    unlabelled = options(pictures, data="", unlabelled=str(pictures), weights=weights, classes=str(tmp_path / "names.txt"))
+    """Labels are the answers of the fp32 network, with the names that are given."""
+    unlabelled = options(pictures, data="", unlabelled=str(pictures), weights=weights, classes=tuple(COLOURS))
     manifest = load_manifest(build_spec(add_spec(FACTORY, unlabelled), tmp_path))
     assert manifest.classes == tuple(COLOURS)
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
@@ -134,15 +135,15 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
 
 @pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
 def test_onnx_files_of_other_tools(changes: dict[str, object], pictures: Path, tmp_path: Path) -> None:
-    """They are cut, quantised and right, and their outputs are logits."""
+    """They are cut, quantised and right, and their outputs stay probabilities."""
     onnx.save(colours_graph(**changes), tmp_path / "colours.onnx")
     directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), options(pictures, shape=())), tmp_path)
     manifest = load_manifest(directory)
     assert manifest.model == "colours"
     assert manifest.num_stages > 1
     assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {"fp32": (1.0,), "int8": (1.0,)}
-    (logits,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, [load_examples(directory, "test").images[0]])
-    assert abs(logits.sum() - 1) > 0.01
+    (scores,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, [load_examples(directory, "test").images[0]])
+    assert (scores.sum(), manifest.reading.scores) == (pytest.approx(1), "probabilities")
 
 
 def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
@@ -158,7 +159,7 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
         for entry in tensor.external_data:
             entry.value = "../a.data" if entry.key == "location" else entry.value
     onnx.save(model, home / "b.onnx")
-    with pytest.raises(InvalidModel, match="should be file inside"):
+    with pytest.raises(InvalidModel, match="not inside its folder"):
         add_spec(str(home / "b.onnx"), AddOptions())
 
 
@@ -194,12 +195,24 @@ def test_classes_must_be_among_the_networks(pictures: Path, weights: str, tmp_pa
     (pictures / "red").rename(tmp_path / "red")
     with pytest.raises(InvalidModel, match="--classes"):
         build_spec(add_spec(FACTORY, options(pictures, weights=weights)), tmp_path)
-    (tmp_path / "names.txt").write_text("\n".join(COLOURS))
-    named = add_spec(FACTORY, options(pictures, weights=weights, classes=str(tmp_path / "names.txt")))
+    named = add_spec(FACTORY, options(pictures, weights=weights, classes=tuple(COLOURS)))
     assert load_manifest(build_spec(named, tmp_path)).variants["fp32"].accuracy["test"] == (1.0,)
-    (tmp_path / "names.txt").write_text("one\ntwo\nthree")
     with pytest.raises(InvalidDataset, match="are not among"):
-        build_spec(add_spec(FACTORY, options(pictures, weights=weights, classes=str(tmp_path / "names.txt"))), tmp_path)
+        build_spec(add_spec(FACTORY, options(pictures, weights=weights, classes=("one", "two", "three"))), tmp_path)
+
+
+class Changing(Colours):
+    """A network that torch's exporter records wrongly, because it computes something else during the export."""
+
+    def forward(self, image: torch.Tensor) -> torch.Tensor:
+        """float32 [N, 3, H, W] -> logits [N, 3]"""
+        return super().forward(image) + torch.compiler.is_exporting()
+
+
+def test_an_export_that_answers_differently_is_refused(tmp_path: Path) -> None:
+    """The module in PyTorch is the reference."""
+    with pytest.raises(InvalidModel, match="differ from those of the untouched model by up to 1"):
+        build_spec(add_spec(f"{__name__}:Changing", AddOptions(shape=(1, 3, 8, 8))), tmp_path)
 
 
 def resnet() -> Colours:

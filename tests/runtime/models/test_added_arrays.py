@@ -15,8 +15,8 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.export import export_graph
 from drlctl.runtime.models.variant_names import AddOptions
 
@@ -136,7 +136,7 @@ class Transformer(nn.Module):
 
 
 def test_masks_can_be_boolean(tmp_path: Path) -> None:
-    """They are sent as uint8, also to an ONNX file."""
+    """They are sent as they are, also to an ONNX file."""
     data = texts()
     file = save(tmp_path / "texts.npz", ids=data["input_ids"], padding=data["attention_mask"] == 0)
     torch.manual_seed(0)
@@ -146,8 +146,8 @@ def test_masks_can_be_boolean(tmp_path: Path) -> None:
     for target in (f"{__name__}:Transformer", str(tmp_path / "texts.onnx")):
         directory = build_spec(add_spec(target, AddOptions(unlabelled=file)), tmp_path)
         manifest = load_manifest(directory)
-        assert [spec.dtype for spec in manifest.inputs] == ["int64", "uint8"]
-    inputs = [data["input_ids"][:1], np.uint8(data["attention_mask"][:1] == 0)]
+        assert [spec.dtype for spec in manifest.inputs] == ["int64", "bool"]
+    inputs = [data["input_ids"][:1], data["attention_mask"][:1] == 0]
     (logits,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, inputs)
     np.testing.assert_allclose(logits, network(*example).detach(), atol=1e-5)
 
@@ -186,7 +186,7 @@ def test_sensor_windows_are_quantised(tmp_path: Path) -> None:
             InvalidDataset,
             "has the arrays input_mask, but",
         ),
-        ({"input_ids": np.zeros((40, LENGTH))}, InvalidDataset, r"astype\('float32'\)"),
+        ({"input_ids": np.zeros((40, LENGTH), complex)}, InvalidDataset, "cannot be sent"),
         ({"labels": None}, InvalidDataset, "has no array 'labels'"),
         ({"labels": np.full(40, NUM_CLASSES)}, InvalidDataset, "has the label 3, but the network has 3 outputs"),
         ({"classes": np.array(["a", "b"])}, InvalidModel, "--classes"),
@@ -201,14 +201,13 @@ def test_wrong_data_are_explained(changes: dict[str, np.ndarray | None], error: 
 
 
 def test_an_onnx_file_names_its_inputs(tmp_path: Path) -> None:
-    """Arrays must have the names and types of the graph, and shapes without data must be complete."""
+    """Arrays must have the names and types of the graph."""
     onnx.save(votes_graph(), tmp_path / "votes.onnx")
     target, data = str(tmp_path / "votes.onnx"), texts()
     with pytest.raises(InvalidDataset, match="must have the network's inputs attention_mask, input_ids; got input_ids"):
         add_spec(target, AddOptions(unlabelled=save(tmp_path / "a.npz", input_ids=data["input_ids"])))
     with pytest.raises(InvalidDataset, match=r"'attention_mask' must be int64, .* has float32; save it as array.astype\('int64'\)"):
         add_spec(target, AddOptions(data=save(tmp_path / "b.npz", **data | {"attention_mask": np.float32(data["attention_mask"])})))
-    with pytest.raises(InvalidModel, match="like --input 1x128,input_ids=1x128"):
-        add_spec(target, AddOptions(shape=(1, 5)))
+    assert [spec.shape for spec in add_spec(target, AddOptions(shape=(1, 5))).inputs.values()] == [(1, 5), (1, 5)]
     with pytest.raises(InvalidConfig, match="must have one input"):
         add_spec(target, AddOptions(data="digits"))

@@ -11,8 +11,9 @@ from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.batch_axis import BATCH, check_batch_axis, has_batch_axis, open_batch_axis, with_batch_axis
-from drlctl.runtime.models.trial import trial_session
+from drlctl.runtime.models.batch_axis import BATCH, for_batches, open_batch_axis
+from drlctl.runtime.models.staged_graph import tensor_spec
+from drlctl.runtime.models.trial import NO_WEIGHTS, Weights, trial_session
 
 
 def graph(
@@ -30,13 +31,17 @@ def graph(
     return helper.make_model(body, opset_imports=[helper.make_opsetid("", 18)], ir_version=10)
 
 
+def batched(single: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
+    """`for_batches` of a model with fixed shapes."""
+    return for_batches(single, [tensor_spec(value, value.name) for value in single.graph.input], weights)
+
+
 def test_every_segment_of_a_built_model_is_open(digits_model: Path) -> None:
     """All segments of a built model have a dynamic batch axis, and the manifest says so."""
     for info in load_manifest(digits_model).variants.values():
         assert all(file.any_batch for file in info.segments.values())
         for file in list(info.segments.values())[::7]:
             segment = onnx.load(digits_model / file.path, load_external_data=False)
-            assert has_batch_axis(segment)
             assert [value.type.tensor_type.shape.dim[0].dim_param for value in segment.graph.output] == [BATCH]
 
 
@@ -46,9 +51,8 @@ def test_weights_kept_elsewhere_are_those_of_the_check() -> None:
     reference = TensorProto(name="w", data_type=TensorProto.FLOAT, dims=(3, 2), data_location=TensorProto.EXTERNAL)
     reference.external_data.add(key="location", value="weights")
     single.graph.initializer.append(reference)
-    opened = with_batch_axis(single, np.random.default_rng(0), {"w": np.arange(6, dtype=np.float32).reshape(3, 2)})
-    assert has_batch_axis(opened)
-    assert not has_batch_axis(single)
+    opened, reason = batched(single, {"w": np.arange(6, dtype=np.float32).reshape(3, 2)})
+    assert not reason
     assert list(opened.graph.initializer) == [reference]
 
 
@@ -62,7 +66,7 @@ def test_constant_reshape_keeps_its_batch(allowzero: int) -> None:
         helper.make_node("Add", ["rows", "offset"], ["y"]),
     ]
     single = graph(nodes, {"flat": [1, 6], "bias": [0, 1, 2, 3, 4, 5]}, (1, 2, 3), (1, 6))
-    opened = with_batch_axis(single, np.random.default_rng(0))
+    opened, _ = batched(single)
     x = np.arange(24, dtype=np.float32).reshape(4, 2, 3)
     (y,) = trial_session(opened).run(None, {"x": x})
     np.testing.assert_array_equal(y, x.reshape(4, 6) + np.arange(6))
@@ -105,9 +109,20 @@ def test_batch_that_does_not_reach_the_output_is_refused(nodes: list[onnx.NodePr
 def test_mixed_batch_is_refused() -> None:
     """A model that mixes the rows of a batch is detected by running it, and stays as it was."""
     single = graph([helper.make_node("Softmax", ["x"], ["y"], axis=0)], {}, (1, 3), (1, 3))
-    with pytest.raises(InvalidConfig, match="mixes its batch"):
-        check_batch_axis(single, open_batch_axis(single), np.random.default_rng(0))
-    assert with_batch_axis(single, np.random.default_rng(0)) is single
+    kept, reason = batched(single)
+    assert kept is single
+    assert "mixes its batch" in reason
+
+
+def test_rows_that_meet_only_for_rare_inputs_are_not_batched() -> None:
+    """The largest value of the whole batch changes the answer only if it is above 100, which random rows never are."""
+    nodes = [
+        helper.make_node("ReduceMax", ["x"], ["top"]),
+        helper.make_node("Cast", ["limit"], ["floor"], to=TensorProto.FLOAT),
+        helper.make_node("Max", ["top", "floor"], ["scale"]),
+        helper.make_node("Div", ["x", "scale"], ["y"]),
+    ]
+    assert "ReduceMax" in batched(graph(nodes, {"limit": [100]}, (1, 3), (1, 3)))[1]
 
 
 @pytest.mark.parametrize(("rows", "opened"), [(4, True), (1, False)])
@@ -122,4 +137,4 @@ def test_indices_are_tried_within_their_table(rows: int, opened: bool) -> None:
         initializer=[table],
     )
     model = helper.make_model(body, opset_imports=[helper.make_opsetid("", 18)], ir_version=10)
-    assert has_batch_axis(with_batch_axis(model, np.random.default_rng(0))) == opened
+    assert (batched(model)[1] == "") == opened

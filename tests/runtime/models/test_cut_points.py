@@ -11,9 +11,8 @@ from onnx import TensorProto, helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.cut_points import SAME_WORK_FRACTION, Candidate, choose_cuts, find_cuts
+from drlctl.runtime.models.cut_points import MAX_CUT_TENSORS, SAME_WORK_FRACTION, Candidate, choose_cuts, find_cuts
 from drlctl.runtime.models.partition import stage, stage_at
-from drlctl.runtime.transport.codecs.payload import MAX_TENSORS
 from tests.runtime.models.graphs import CHANNELS, SHAPE, SIDE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
 
 SPEC = TensorSpec(shape=SHAPE, dtype="float32")
@@ -105,14 +104,14 @@ def test_outputs_of_one_depth_or_of_several_shapes_are_one_answer(widths: tuple[
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize(("branches", "possible"), [(MAX_TENSORS, True), (MAX_TENSORS + 1, False)])
+@pytest.mark.parametrize(("branches", "possible"), [(MAX_CUT_TENSORS, True), (MAX_CUT_TENSORS + 1, False)])
 def test_no_cut_has_more_tensors_than_a_message(branches: int, possible: bool) -> None:
     """The cut across all branches exists only if a message can carry it."""
     writer = GraphWriter()
     results = [writer.conv("x") for _ in range(branches)]
     found = find_cuts(writer.model([writer.head(writer.conv(writer.add("Sum", *results)))]).graph)
     assert (tuple(results) in {cut.tensors for cut in found}) == possible
-    assert max(len(cut.tensors) for cut in found) == MAX_TENSORS
+    assert max(len(cut.tensors) for cut in found) == MAX_CUT_TENSORS
 
 
 def test_a_single_layer_is_refused() -> None:

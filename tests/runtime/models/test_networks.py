@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.batch_axis import has_batch_axis, with_batch_axis
+from drlctl.runtime.models.batch_axis import for_batches
 from drlctl.runtime.models.cut_points import Candidate, find_cuts
 from drlctl.runtime.models.export import export_graph
 from drlctl.runtime.models.match_stages import stage_like
@@ -24,6 +24,7 @@ from drlctl.runtime.models.networks.lstm import lstm
 from drlctl.runtime.models.networks.mobilenet import mobilenet
 from drlctl.runtime.models.networks.resnet import resnet
 from drlctl.runtime.models.partition import cuts_after, stage, stage_at
+from drlctl.runtime.transport.codecs.raw import spec_of
 from tests.runtime.models.graphs import assert_splits_transparently, run
 
 pytestmark = pytest.mark.slow
@@ -171,5 +172,5 @@ def test_whole_graph_is_the_network(exported: Exported) -> None:
 
 def test_requests_can_be_computed_together(exported: Exported, request: pytest.FixtureRequest) -> None:
     """The batch axis of every network except the LSTM can be made dynamic."""
-    opened = with_batch_axis(exported.model, np.random.default_rng(0))
-    assert has_batch_axis(opened) == ("lstm" not in request.node.name)
+    _, reason = for_batches(exported.model, [spec_of(exported.example.numpy())])
+    assert bool(reason) == ("lstm" in request.node.name)

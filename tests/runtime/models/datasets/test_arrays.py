@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import arrays
-from drlctl.runtime.models.datasets.arrays import in_order, read_arrays, spec_of_one
+from drlctl.runtime.models.datasets.arrays import Arrays, by_example, in_order, read_arrays
 
 IDS = np.arange(12).reshape(3, 4)
 
@@ -20,7 +21,7 @@ def test_inputs_labels_and_classes_are_read(tmp_path: Path) -> None:
     """Labels of any whole-number type become int64."""
     np.savez_compressed(tmp_path / "a.npz", ids=IDS, mask=IDS > 3, labels=np.uint8([0, 1, 0]), classes=np.array(["no", "yes"]))
     found = read_arrays(tmp_path / "a.npz")
-    assert (list(found.inputs), found.classes, found.num_examples) == (["ids", "mask"], ("no", "yes"), 3)
+    assert (list(found.inputs), found.classes) == (["ids", "mask"], ("no", "yes"))
     assert found.labels is not None
     assert (found.labels.tolist(), found.labels.dtype) == ([0, 1, 0], np.int64)
     np.testing.assert_array_equal(found.inputs["ids"], IDS)
@@ -41,11 +42,12 @@ def test_a_single_array_needs_no_name(tmp_path: Path) -> None:
     ("content", "message"),
     [
         ({"labels": np.zeros(3, int)}, "for each input of the network, got none"),
-        ({"x": np.float32(1)}, "for each input"),
+        ({"x": np.int64(1)}, "the first axis counts the examples"),
+        ({"x": np.float32(IDS)}, r"save it as array.astype\('int64'\)"),
         ({"x": IDS, "y": IDS[:2]}, r"same number of examples in their first axis, got x int64\[3, 4\], y int64\[2, 4\]"),
-        ({"x": IDS, "labels": np.zeros(2, int)}, "must be 3 whole numbers"),
-        ({"x": IDS, "labels": np.zeros(3)}, "must be 3 whole numbers"),
-        ({"x": IDS, "labels": np.array([0, 1, -1])}, "must be 3 whole numbers"),
+        ({"x": IDS, "labels": np.zeros(2, int)}, "same number of examples"),
+        ({"x": IDS, "labels": np.zeros(3)}, "must be whole numbers"),
+        ({"x": IDS, "labels": np.array([0, 1, -1])}, "must be whole numbers"),
         ({"x": IDS, "classes": np.arange(2)}, "must be names"),
         ({"x": np.array([{}, {}])}, "Object arrays cannot be loaded"),
     ],
@@ -54,7 +56,9 @@ def test_wrong_content_is_explained(content: dict[str, Any], message: str, tmp_p
     """Objects, which need pickle, are refused too."""
     np.savez(tmp_path / "a.npz", **content)
     with pytest.raises(InvalidDataset, match=message):
-        read_arrays(tmp_path / "a.npz")
+        by_example(
+            read_arrays(tmp_path / "a.npz"), [TensorType(name=name, dtype="int64", shape=(1, 4)) for name in "xy" if name in content], ""
+        )
 
 
 def test_files_that_are_damaged_or_too_large_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,10 +81,15 @@ def _header(shape: tuple[int, ...]) -> bytes:
     return len(text).to_bytes(2, "little") + text
 
 
-def test_types_that_cannot_be_sent_are_named() -> None:
-    """The message has the conversion."""
-    assert spec_of_one("x", IDS).shape == (1, 4)
-    assert spec_of_one("x", IDS > 3).dtype == "uint8"
-    for array, fitting in ((np.zeros((2, 3)), "float32"), (np.zeros((2, 3), np.uint16), "int64")):
-        with pytest.raises(InvalidDataset, match=f"astype\\('{fitting}'\\)"):
-            spec_of_one("x", array)
+def test_arrays_are_divided_as_the_inputs_are_declared() -> None:
+    """Rows become batches of one, or tensors without a batch axis.  An array in the declared shape is the same for all examples."""
+    shapes = {"batch": (None, 4), "plain": (4,), "state": (3, 4), "rate": ()}
+    types = [TensorType(name=name, dtype="int64", shape=shape) for name, shape in shapes.items()]
+    arrays = {"batch": IDS[:2], "plain": IDS[:2], "state": IDS, "rate": np.array(16000)}
+    assert [column.shape for column in by_example(Arrays(arrays, None, ()), types, "")] == [(2, 1, 4), (2, 4), (2, 3, 4), (2,)]
+
+
+def test_an_input_may_be_called_labels(tmp_path: Path) -> None:
+    """The array is then that input."""
+    np.savez(tmp_path / "a.npz", labels=IDS)
+    assert list(read_arrays(tmp_path / "a.npz", ["labels"]).inputs) == ["labels"]

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import struct
+import uuid
 import wave
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from scipy.io import wavfile
 from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset
-from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sounds import read_sound
 from drlctl.runtime.models.variant_names import AddOptions
 
@@ -21,12 +24,12 @@ RATE_HZ = 8000
 FACTORY = f"{__name__}:Loudness"
 
 
-def save_sound(path: Path, channels: np.ndarray, rate_hz: int = RATE_HZ, sample_bytes: int = 2) -> Path:
+def save_sound(path: Path, channels: np.ndarray, rate_hz: int = RATE_HZ) -> Path:
     """Write int16 samples [T, number of channels]."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with wave.open(str(path), "wb") as file:
         file.setnchannels(channels.shape[1])
-        file.setsampwidth(sample_bytes)
+        file.setsampwidth(2)
         file.setframerate(rate_hz)
         file.writeframes(channels.astype("<i2").tobytes())
     return path
@@ -54,13 +57,32 @@ def test_channels_are_averaged_and_the_length_fits(tmp_path: Path) -> None:
     np.testing.assert_array_equal(read_sound(path, (1, 2), RATE_HZ), [[0.25, -1]])
 
 
+@pytest.mark.parametrize("values", [np.uint8([128, 192, 0]), np.int32([0, 1 << 30, -(1 << 31)]), np.float32([0, 0.5, -1])], ids=str)
+def test_samples_of_every_size_are_read(values: np.ndarray, tmp_path: Path) -> None:
+    """Integers of 8 and 32 bits and floats are all in -1..1."""
+    wavfile.write(tmp_path / "a.wav", RATE_HZ, values)
+    np.testing.assert_array_equal(read_sound(tmp_path / "a.wav", (3,), RATE_HZ), [0, 0.5, -1])
+
+
+def test_the_extensible_header_is_read(tmp_path: Path) -> None:
+    """Microphone arrays write it.  Source of its layout: WAVEFORMATEXTENSIBLE in Microsoft's documentation."""
+    pcm = uuid.UUID("00000001-0000-0010-8000-00aa00389b71").bytes_le
+    layout = struct.pack("<HHIIHHHHI", 0xFFFE, 2, RATE_HZ, 4 * RATE_HZ, 4, 16, 22, 16, 3) + pcm
+    chunks = b"".join(name + struct.pack("<I", len(data)) + data for name, data in ((b"fmt ", layout), (b"data", b"\x00\x40" * 4)))
+    (tmp_path / "a.wav").write_bytes(b"RIFF" + struct.pack("<I", 4 + len(chunks)) + b"WAVE" + chunks)
+    np.testing.assert_array_equal(read_sound(tmp_path / "a.wav", (2,), RATE_HZ), [0.5, 0.5])
+
+
+def test_a_sound_is_standardised_before_it_is_padded(tmp_path: Path) -> None:
+    """The zeros do not count for mean and variance."""
+    path = save_sound(tmp_path / "a.wav", np.array([[0], [16384]]))
+    np.testing.assert_allclose(read_sound(path, (3,), RATE_HZ, standardise=True), [-1, 1, 0], atol=1e-5)
+
+
 def test_other_files_are_refused(tmp_path: Path) -> None:
-    """The message has the expected and the found rate and size of the samples."""
-    samples = np.zeros((4, 1))
-    with pytest.raises(InvalidDataset, match="must have 8000 samples per second with 16 bits, got 16000 with 16"):
-        read_sound(save_sound(tmp_path / "a.wav", samples, 16000), (1, 4), RATE_HZ)
-    with pytest.raises(InvalidDataset, match="got 8000 with 8"):
-        read_sound(save_sound(tmp_path / "b.wav", samples, sample_bytes=1), (1, 4), RATE_HZ)
+    """The message has the expected and the found rate."""
+    with pytest.raises(InvalidDataset, match="must have 8000 samples per second, got 16000"):
+        read_sound(save_sound(tmp_path / "a.wav", np.zeros((4, 1)), 16000), (1, 4), RATE_HZ)
     (tmp_path / "c.wav").write_bytes(b"RIFF")
     with pytest.raises(InvalidDataset, match=r"c\.wav is not a sound"):
         read_sound(tmp_path / "c.wav", (1, 4), RATE_HZ)

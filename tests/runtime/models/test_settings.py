@@ -1,0 +1,180 @@
+"""Preprocessing and the meaning of outputs come from options, from the maker, or are called assumed."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
+from drlctl.runtime.inference.answers import best_class, class_probabilities
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.added.description import describe
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, assert_like_file, paint, write
+
+RED = np.zeros((1, 3, 16, 16), np.uint8)
+RED[:, 0] = 255
+
+
+def classifier(folder: Path, ending: str = "y = Identity(z)", w: np.ndarray = EYE, name: str = "y") -> Path:
+    """A network whose logits `z` are the colours of its input times `w`."""
+    return write(folder, f"(float[1,3,16,16] x) => (float[1,{w.shape[1]}] {name}) {{ {COLOURS}  z = MatMul(rgb, w)  {ending} }}", w=w)
+
+
+def settings(engine: Engine) -> dict[str, tuple[str, str]]:
+    """Option -> its printed value and origin."""
+    return {setting.option: (setting.value, setting.origin) for setting in describe(engine.manifest)}
+
+
+@pytest.mark.parametrize(
+    ("options", "seen"),
+    [
+        ({}, [(1 - 0.485) / 0.229, -0.456 / 0.224, -0.406 / 0.225]),
+        ({"mean": (0.5,)}, [0.5 / 0.229, -0.5 / 0.224, -0.5 / 0.225]),
+        ({"std": (1.0,)}, [1 - 0.485, -0.456, -0.406]),
+        ({"colours": "bgr"}, [-0.406 / 0.225, -0.456 / 0.224, (1 - 0.485) / 0.229]),
+        ({"colours": "bgr", "scale": 1.0, "mean": (104.0, 117.0, 123.0)}, [-104, -117, 132]),
+    ],
+    ids=["nothing", "the mean alone", "the deviation alone", "blue first", "as in Caffe"],
+)
+def test_the_network_sees_the_values_of_the_settings(options: dict[str, Any], seen: list[float], tmp_path: Path) -> None:
+    """An option changes only its own setting.  The others are called assumed."""
+    engine = add(classifier(tmp_path), unlabelled=paint(tmp_path, red="red"), **options)
+    np.testing.assert_allclose(answers(engine, [RED])[0][0], [seen], rtol=1e-5)
+    for name in ("scale", "mean", "std", "colours"):
+        assert engine.manifest.origins[name] == ("option" if name in options else "assumed")
+
+
+def test_the_configuration_beside_a_file_is_used_after_the_options(tmp_path: Path) -> None:
+    """It makes the model one for pictures, also without data."""
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps({"image_mean": [0.5] * 3, "image_std": [0.5] * 3, "size": 16}))
+    (tmp_path / "config.json").write_text(json.dumps({"id2label": {"0": "red", "1": "green", "2": "blue"}}))
+    engine = add(classifier(tmp_path), std=(0.25,))
+    np.testing.assert_allclose(answers(engine, [RED])[0][0], [[2, -2, -2]], rtol=1e-5)
+    assert [settings(engine)[option] for option in ("--mean", "--std", "--classes")] == [
+        ("0.5", "preprocessor_config.json"),
+        ("0.25", "option"),
+        ("red | green | blue", "config.json"),
+    ]
+
+
+def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> None:
+    """The file is served, with a warning."""
+    (tmp_path / "config.json").write_text(json.dumps({"architectures": ["ViTForImageClassification"], "id2label": {"0": "a", "1": "b"}}))
+    manifest = add(classifier(tmp_path)).manifest
+    assert (manifest.answer, manifest.classes) == ("tensors", ())
+    assert "what config.json says about the outputs is not used" in manifest.warnings[0]
+
+
+def test_options_for_pictures_do_not_vanish_with_arrays(tmp_path: Path) -> None:
+    """Arrays are the network's own inputs."""
+    with pytest.raises(InvalidConfig, match="have no effect on"):
+        add(classifier(tmp_path), unlabelled=arrays(tmp_path, x=np.float32(RED)), mean=(0.5,))
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "y = Identity(z)",
+        "y = Softmax(z)",
+        "p = Softmax(z)  y = Identity(p)",
+        "y = LogSoftmax(z)",
+        "e = Exp(z)  s = ReduceL1(e)  y = Div(e, s)",
+    ],
+)
+def test_the_confidence_is_the_networks_own(ending: str, tmp_path: Path) -> None:
+    """A softmax is neither removed nor applied twice."""
+    file = classifier(tmp_path, ending, np.log(np.float32(8)) * EYE)
+    engine = add(file, **PLAIN)
+    assert best_class(engine.manifest, answers(engine, [RED])[0]) == (0, pytest.approx(0.8))
+    assert_like_file(engine, file, np.float32(RED / 255))
+
+
+def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
+    """A sigmoid with names of classes means labels.  Logits of labels need the option."""
+    for ending, options in (("y = Sigmoid(z)", {}), ("y = Identity(z)", {"answer": "labels"})):
+        engine = add(classifier(tmp_path, ending, np.log(np.float32([[4, 9, 0.25]] * 3))), classes=("a", "b", "c"), **PLAIN, **options)
+        outputs = answers(engine, [RED])[0]
+        assert (engine.manifest.answer, best_class(engine.manifest, outputs)) == ("labels", None)
+        assert class_probabilities(engine.manifest, outputs) == pytest.approx([0.8, 0.9, 0.2])
+
+
+@pytest.mark.parametrize(
+    ("ending", "name", "options"),
+    [("y = Sigmoid(z)", "y", PLAIN), ("embedding = Identity(z)", "embedding", PLAIN), ("y = Identity(z)", "y", {})],
+    ids=["a sigmoid may give coordinates", "an embedding", "no picture"],
+)
+def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dict[str, Any], tmp_path: Path) -> None:
+    """It has the shape of logits."""
+    manifest = add(classifier(tmp_path, ending, name=name), **options).manifest
+    assert (manifest.answer, manifest.classes, manifest.origins["answer"]) == ("tensors", (), "not known")
+
+
+def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
+    """Labelled data need to know which head they are for."""
+    body = f"{COLOURS}  a = MatMul(rgb, w)  first = MatMul(a, w)  b = MatMul(a, v)  c = Abs(b)  second = MatMul(c, w)"
+    file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] first, float[1,3] second) {{ {body} }}", w=EYE, v=EYE[::-1])
+    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
+    plain = add(file, unlabelled=pictures, **PLAIN)
+    assert (len(plain.manifest.exit_ends), plain.manifest.answer) == (1, "tensors")
+    assert_like_file(plain, file, np.float32(RED))
+    with pytest.raises(InvalidModel, match="name it with --output, or give --exits"):
+        add(file, data=pictures)
+    assert add(file, data=pictures, output="second", **PLAIN).manifest.variants["fp32"].accuracy["test"] == (1.0,)
+    early, last = add(file, data=pictures, has_exits=True, **PLAIN).manifest.variants["fp32"].accuracy["test"]
+    assert early < last == 1
+
+
+def test_keypoints_are_no_classes(tmp_path: Path) -> None:
+    """The outputs of a pose model have the shape of a detector's.  Its metadata give the preprocessing all the same."""
+    text = f"(float[1,3,32,32] x) => (float[1,56,21] y) {{ {COLOURS}  small = MatMul(rgb, w)  y = Add(small, rows) }}"
+    weights = {"w": np.zeros((3, 1), np.float32), "rows": np.full((1, 56, 21), 20, np.float32)}
+    file = write(tmp_path, text, {"task": "pose", "names": "{0: 'person'}", "imgsz": "[32, 32]"}, **weights)
+    assert (add(file).manifest.answer, settings(add(file))["--fit"][1]) == ("tensors", "metadata of Ultralytics")
+    assert add(write(tmp_path, text, **weights), **PLAIN).manifest.answer == "tensors"
+
+
+def test_a_detector_needs_a_name_for_each_class(tmp_path: Path) -> None:
+    """A list without the background would shift every name."""
+    body = f"{COLOURS}  z = Unsqueeze(rgb, first)  scores = Softmax(z)  boxes = MatMul(z, w)"
+    signature = "(float[1,3,16,16] x) => (float[1,1,3] scores, float[1,1,4] boxes)"
+    file = write(tmp_path, f"{signature} {{ {body} }}", first=[0], w=np.ones((3, 4), np.float32))
+    with pytest.raises(InvalidModel, match=r"has 3 classes .* got names of 2"):
+        add(file, classes=("cat", "dog"), **PLAIN)
+    found = settings(add(file, classes=("background", "cat", "dog"), **PLAIN))
+    assert (found["--boxes"], found["--fit"]) == (("ssd", "assumed"), ("stretch: the whole picture", "assumed"))
+
+
+def test_numbered_folders_are_the_outputs_with_these_numbers(tmp_path: Path) -> None:
+    """As text, 10 would come before 2."""
+    levels = np.arange(12, dtype=np.float32) * 20 / 255
+    text = f"(float[1,3,16,16] x) => (float[1,12] y) {{ {COLOURS}  y = Gemm(rgb, w, bias) }}"
+    file = write(tmp_path, text, w=2 * EYE[:, :1] * levels, bias=-(levels**2))
+    manifest = add(file, data=paint(tmp_path, **{str(number): (20 * number, 0, 0) for number in range(12)}), **PLAIN).manifest
+    assert (manifest.variants["fp32"].accuracy["test"], manifest.warnings) == ((1.0,), ())
+
+
+def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
+    """ImageNet has two cranes.  Without such a folder, they do no harm."""
+    pictures = paint(tmp_path, crane="blue", frog="lime")
+    with pytest.raises(InvalidDataset, match="several outputs of the network are called 'crane'"):
+        add(classifier(tmp_path), data=pictures, classes=("crane", "frog", "crane"))
+    assert add(classifier(tmp_path), unlabelled=pictures, classes=("crane", "frog", "crane")).manifest.answer == "class"
+
+
+def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
+    """It names the likely causes.  Here, another order of the classes would explain every answer."""
+    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
+    (warning,) = add(classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=pictures).manifest.warnings
+    assert all(part in warning for part in ("0.0% is near chance", "--classes): another one would give 100%", "--mean", "--bgr"))
+    assert add(classifier(tmp_path), data=pictures, colours="bgr").manifest.warnings == ()
+
+
+def test_logits_that_look_like_probabilities_are_a_warning(tmp_path: Path) -> None:
+    """The graph does not show how they came to lie in 0..1."""
+    file = classifier(tmp_path, w=np.linspace(0.1, 0.3, 60, dtype=np.float32).reshape(3, 20))
+    (warning,) = add(file, unlabelled=paint(tmp_path, red="red"), **PLAIN).manifest.warnings
+    assert "--scores probabilities" in warning
