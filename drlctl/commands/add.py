@@ -188,7 +188,7 @@ def print_remarks(built: Built) -> None:
 
     for note in built.notes:
         print_text(f"note: {note}")
-    if assumed := [setting.option for setting in built.settings if setting.origin == ASSUMED]:
-        print_text(f"note: check the {len(assumed)} assumed settings; the comparison cannot show whether they are those of the training")
+    if any(setting.origin == ASSUMED for setting in built.settings):
+        print_text("note: check the assumed settings; the comparison cannot show whether they are those of the training")
     for warning in built.warnings:
         print_text(f"warning: {warning}")

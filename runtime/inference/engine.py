@@ -8,6 +8,7 @@ because nodes have one core each. Two nodes with two threads each are five times
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Sequence
 from functools import partial
@@ -30,6 +31,9 @@ from drlctl.runtime.inference.providers import CPU, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers, sample
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import spec_of
+
+LARGE_FACTOR = 4
+"""After a request with this many times the typical number of values, a session returns its spare memory."""
 
 
 class ModelFiles(Protocol):
@@ -169,7 +173,7 @@ class Engine:
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_trial_inputs, self.manifest, variant, start)
-        return Graph(f"{name}/{Path(segment.path).stem}", self._files.read(segment), weights, example, self._num_threads)
+        return Graph(f"{name}/{Path(segment.path).stem}", self._files.read(segment), weights, example, self._num_threads, info.varying)
 
     def _shared_weights(self, variant: str, info: VariantInfo) -> dict[str, ort.OrtValue]:
         """The weights of a variant, read and verified once. They are kept because sessions refer to their memory."""
@@ -215,9 +219,11 @@ class _Runner:
         return self._session.provider
 
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
-        if not self._are_typical(tensors):
-            self._manifest.check_tensors(self._variant, self._start, tuple(map(spec_of, tensors)))
-        return self._compute(tensors)
+        if self._are_typical(tensors):
+            return self._compute(tensors)
+        self._manifest.check_tensors(self._variant, self._start, tuple(map(spec_of, tensors)))
+        num_values = sum(tensor.size for tensor in tensors)
+        return self._compute(tensors, is_typical=False, is_large=num_values > LARGE_FACTOR * sum(map(math.prod, self._shapes)))
 
     def run_batch(self, rows: Sequence[Sequence[np.ndarray]]) -> list[list[np.ndarray]]:
         if not self._any_batch or not all(map(self._are_typical, rows)):
@@ -227,15 +233,15 @@ class _Runner:
     def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
         return [tensor.shape for tensor in tensors] == self._shapes and [tensor.dtype for tensor in tensors] == self._dtypes
 
-    def _compute(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
+    def _compute(self, tensors: Sequence[np.ndarray], *, is_typical: bool = True, is_large: bool = False) -> list[np.ndarray]:
         for index in self._floats:
             if not np.isfinite(tensors[index]).all():
                 raise InvalidTensor(f"{self._name()}: tensor {index} contains NaN or infinity")
         given = tensors if self._own is None else self._own.convert(tensors)
         try:
-            outputs = self._session.run(dict(zip(self._inputs, given, strict=True)))
+            outputs = self._session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
-            if isinstance(exc, InvalidArgument) or not self._are_typical(tensors):
+            if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._name()}: the model does not take these tensors: {exc}") from exc
             raise
         return [to_message(tensor) for tensor in outputs] if self._has_texts else outputs

@@ -17,8 +17,10 @@ from typing import NamedTuple
 
 import numpy as np
 import onnxruntime as ort
+import psutil
 
 from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.host.limits import memory_limit_bytes
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
 from drlctl.runtime.messages import TensorSpec
 
@@ -30,6 +32,8 @@ MIN_GAIN = 0.1
 """Least share of the CPU's time that another provider must save, because it takes more time and memory to load."""
 MAX_DIFFERENCE = 0.05
 """Largest accepted difference to the CPU's results, relative to the largest of them."""
+MEMORY_SHARE = 0.75
+"""Share of the free memory that graphs with varying sizes may use. A request that needs more fails, and the process goes on."""
 WARNING, FATAL = 2, 4
 """Severities of ONNX Runtime's log messages."""
 
@@ -45,6 +49,8 @@ class Graph(NamedTuple):
     example: Callable[[], Sequence[np.ndarray]]
     """Makes inputs for a trial run."""
     num_threads: int = 1
+    is_varying: bool = False
+    """Whether requests decide the sizes of its tensors. All such graphs of a process share a limit of memory."""
 
 
 class MissingProvider(SystemFailure):
@@ -73,11 +79,14 @@ class ProviderSession:
                 if isinstance(exc, MissingProvider):
                     self.missing.add(provider)
 
-    def run(self, feed: dict[str, np.ndarray]) -> list[np.ndarray]:
-        """Compute all outputs, with the next provider if this one fails. Raises its error if all fail."""
+    def run(self, feed: dict[str, np.ndarray], *, frees_memory: bool = False) -> list[np.ndarray]:
+        """Compute all outputs, with the next provider if this one fails. Raises its error if all fail.
+
+        `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
+        """
         session = self.session
         try:
-            outputs: list[np.ndarray] = session.run(self._outputs, feed)
+            outputs: list[np.ndarray] = session.run(self._outputs, feed, _freeing() if frees_memory else None)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             return self._run_on_next(session, feed, exc)
         return outputs
@@ -126,6 +135,10 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     options.inter_op_num_threads = 1
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
+    if graph.is_varying:
+        _limit_shared_memory()
+        options.add_session_config_entry("session.use_env_allocators", "1")
+        options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
     if graph.weights:
         options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     if name == CPU:
@@ -215,6 +228,21 @@ def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray]) -> 
         np.abs(output.astype(np.float64) - wanted).max(initial=0) <= MAX_DIFFERENCE * np.abs(wanted.astype(np.float64)).max(initial=0)
         for output, wanted in zip(outputs, expected, strict=True)
     )
+
+
+@cache
+def _limit_shared_memory() -> None:
+    """Create the allocator that sessions share."""
+    most_bytes = int(MEMORY_SHARE * min(psutil.virtual_memory().available, memory_limit_bytes()))
+    memory = ort.OrtMemoryInfo("Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT)
+    ort.create_and_register_allocator(memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1}))  # 1: as requested
+
+
+@cache
+def _freeing() -> ort.RunOptions:
+    options = ort.RunOptions()
+    options.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
+    return options
 
 
 @cache

@@ -10,6 +10,7 @@ A specification names code to import.  So it is no part of a model's folder, and
 from __future__ import annotations
 
 import importlib
+import logging
 import shutil
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from drlctl.runtime.files import models_dir, read_json, write_json
 from drlctl.runtime.models.folders import cached_models, check_whole, copy_folder, folders_of, is_whole
 from drlctl.runtime.models.recipes import RECIPES, Recipe
 from drlctl.runtime.models.zoo import NAME_PATTERN, ZOO, ModelSpec
+
+log = logging.getLogger(__name__)
 
 IMPORTED = "imported"
 _SUFFIX = ".model.json"
@@ -158,6 +161,7 @@ def _take_over(name: str, cache: Path | None) -> _Entry:
         )
     entry = _Entry(folder=copy_folder(builds[-1], models_dir(cache)).name if builds else "", spec=spec)
     write_json(_path(name, cache), entry)
+    log.warning("an earlier drlctl built %s without comparing it with the untouched model; add it again to have that checked", name)
     return entry
 
 

@@ -65,10 +65,16 @@ class ComputeWorker(JobThread[Job, Done]):
         self._busy_s, self._began_at_s = 0.0, 0.0
 
     def is_quick(self, job: Job) -> bool:
-        """Whether the job should run on the caller's thread: by the duration of earlier runs, and never on emulated tiers."""
+        """Whether the job should run on the caller's thread: by the duration of earlier runs.
+
+        It never does on emulated tiers, nor with tensors of an unusual size, which may take any time.
+        """
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         first = rows[0]
-        return isinstance(first, Run) and first.slowdown <= 1 and self._runs.expected_s(_segment(first, len(rows)), QUICK_S) < QUICK_S
+        if not isinstance(first, Run) or first.slowdown > 1 or self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= QUICK_S:
+            return False
+        info = self._engines[first.model].manifest.variants[first.variant]
+        return not info.varying or all(isinstance(row, Run) and row.payload.specs == info.cuts[first.start] for row in rows)
 
     def perform(self, job: Job) -> Done:
         """Perform a job on the caller's thread."""

@@ -76,6 +76,8 @@ def _kind(given: Settings, known: Settings, seen: Sighting) -> Source:
         return Source(ASSUMED, Settings())
     if seen.size and _named_layout(seen):
         return Source(ASSUMED, Settings(answer=BOXES))
+    if "SVMClassifier" in seen.last_operators.values():  # its label need not be the class with the highest score
+        return Source(UNKNOWN, Settings(answer=TENSORS))
     name = _scores_name(known, seen)
     if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
         return Source(UNKNOWN, Settings(answer=TENSORS))

@@ -170,6 +170,15 @@ def test_a_random_model_is_offloaded_whole(tmp_path: Path) -> None:
     assert "random numbers" in manifest.notes[0]
 
 
+def test_an_input_that_needs_more_memory_than_there_is_fails_alone(tmp_path: Path) -> None:
+    """A million tokens would need 4 TB for their attention."""
+    file = write(tmp_path, "(float[T,1] x) => (float y) { t = Transpose(x)  a = MatMul(x, t)  y = ReduceSum<keepdims=0>(a) }")
+    engine = add(file)
+    with pytest.raises(InvalidTensor, match="Available memory"):
+        answers(engine, [np.ones((1_000_000, 1), np.float32)])
+    assert_like_file(engine, file, np.ones((100, 1), np.float32))
+
+
 def test_an_index_outside_its_table_is_the_clients_fault(tmp_path: Path) -> None:
     """The node that computes it has no fault."""
     engine = add(write(tmp_path, "(int64[1,2] ids) => (float[1,2,3] y) { y = Gather(w, ids) }", w=EYE))
