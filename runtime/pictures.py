@@ -194,15 +194,26 @@ class Frame(NamedTuple):
 
 
 def _resize_like_opencv(image: Image.Image, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
-    """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does."""
+    """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
+
+    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.  Floats change every eighth value.
+    """
     values = np.asarray(image)
-    for axis, count, start, stop in ((0, size[1], box[1], box[3]), (1, size[0], box[0], box[2])):
+
+    def neighbours(axis: int, count: int, start: float, stop: float) -> list[tuple[np.ndarray, np.ndarray]]:
+        """Indices and weights of the pixels before and after each new one."""
         last = values.shape[axis] - 1
-        centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, last)
+        centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, last).astype(np.float32)
         before = centres.astype(np.intp)
-        shares = (centres - before).astype(np.float32).reshape(-1, *[1] * (values.ndim - 1 - axis))
-        values = values.take(before, axis) * (1 - shares) + values.take(np.minimum(before + 1, last), axis) * shares
-    return Image.fromarray((values + 0.5).astype(np.uint8))
+        weights = np.rint((centres - before) * 2**11).astype(np.int32).reshape(-1, *[1] * (values.ndim - 1 - axis))
+        return [(before, 2**11 - weights), (np.minimum(before + 1, last), weights)]
+
+    columns = neighbours(1, size[0], box[0], box[2])
+    quarters = []
+    for rows, row_weights in neighbours(0, size[1], box[1], box[3]):
+        left, right = (values[rows].take(indices, 1) * weights for indices, weights in columns)
+        quarters.append((((left + right) >> 4) * row_weights) >> 16)
+    return Image.fromarray(((quarters[0] + quarters[1] + 2) >> 2).astype(np.uint8))
 
 
 class PictureHeader(NamedTuple):

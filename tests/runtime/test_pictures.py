@@ -160,6 +160,13 @@ def test_opencv_interpolates_between_neighbours_only() -> None:
     assert np.asarray(Frame(1, 2, PictureSpec(fit="stretch", interpolation="opencv")).fit(row)).tolist() == [[15, 51]]
 
 
+def test_opencv_rounds_as_the_original() -> None:
+    """The expected values are those of cv2.resize in OpenCV 5.1."""
+    picture = Image.fromarray((np.arange(77).reshape(7, 11) ** 2 % 256).astype(np.uint8))
+    resized = Frame(3, 5, PictureSpec(fit="stretch", interpolation="opencv")).fit(picture)
+    assert np.asarray(resized).tolist() == [[90, 130, 8, 68, 136], [105, 53, 164, 80, 160], [109, 85, 70, 82, 103]]
+
+
 @pytest.mark.parametrize("fit", ["crop", "stretch", "letterbox", "pad"])
 @pytest.mark.parametrize("size", [(1, 5000), (5000, 1)])
 def test_a_thin_picture_is_never_enlarged_beyond_the_frame(fit: Any, size: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
