@@ -42,6 +42,8 @@ REDUCING_GAP = 2
 
 _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
+_MAX_CROPPED = 8
+"""A picture is resized as a whole if it then has at most this multiple of the frame's pixels."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
 """Pillow's modes for greyscale with 16 bits.  It also uses the 32-bit mode "I" for them."""
 _GREY = frozenset({"1", "L", "LA"}) | _DEEP
@@ -169,7 +171,7 @@ class Frame(NamedTuple):
     def fit(self, image: Image.Image, placed: Placement | None = None) -> Image.Image:
         """The picture with the frame's size.  `placed`: by default as for the picture's present size.
 
-        Only the part that remains is resized, because a picture of 1 x 5,000 pixels would otherwise grow to a gigabyte.
+        Of a very long picture only the part that remains is resized, because 1 x 5,000 pixels would otherwise grow to a gigabyte.
         """
         placed = placed or self.place(*image.size)
         size = min(self.width, placed.width), min(self.height, placed.height)
@@ -178,8 +180,11 @@ class Frame(NamedTuple):
         y1, y2 = (y * image.height / placed.height for y in (top, top + size[1]))
         if self.spec.interpolation == "opencv":
             resized = _resize_like_opencv(image, size, (x1, y1, x2, y2))
-        else:
+        elif placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
             resized = image.resize(size, Image.Resampling[self.spec.interpolation.upper()], (x1, y1, x2, y2))
+        else:  # as torchvision and transformers do; resizing a part gives other values
+            whole = image.resize((placed.width, placed.height), Image.Resampling[self.spec.interpolation.upper()])
+            resized = whole.crop((left, top, left + size[0], top + size[1]))
         if size == (self.width, self.height):
             return resized
         padded = Image.new("L", (self.width, self.height), self.spec.padding).convert(image.mode)

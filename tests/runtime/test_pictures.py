@@ -160,6 +160,14 @@ def test_opencv_interpolates_between_neighbours_only() -> None:
     assert np.asarray(Frame(1, 2, PictureSpec(fit="stretch", interpolation="opencv")).fit(row)).tolist() == [[15, 51]]
 
 
+@pytest.mark.parametrize(("size", "resized"), [((333, 500), (256, 384)), ((500, 333), (384, 256))])
+def test_a_crop_has_the_values_of_the_whole_resized_picture(size: tuple[int, int], resized: tuple[int, int]) -> None:
+    picture = Image.fromarray(np.random.default_rng(0).integers(0, 256, size[::-1], dtype=np.uint8))
+    left, top = ((side - 224) // 2 for side in resized)
+    expected = picture.resize(resized, Image.Resampling.BICUBIC).crop((left, top, left + 224, top + 224))
+    assert np.array_equal(Frame(224, 224, PictureSpec(resize=256, interpolation="bicubic")).fit(picture), expected)
+
+
 def test_opencv_rounds_as_the_original() -> None:
     """The expected values are those of cv2.resize in OpenCV 5.1."""
     picture = Image.fromarray((np.arange(77).reshape(7, 11) ** 2 % 256).astype(np.uint8))
