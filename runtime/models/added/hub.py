@@ -27,6 +27,8 @@ _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
 _CACHES = ("past_key_values", "cache_params")
 """Outputs of transformers that only speed up a further call."""
+_FOR_TRAINING = "masked_spec_embed"
+"""A weight of wav2vec 2.0 that only training uses.  facebook/wav2vec2-base-960h does not have it."""
 
 
 class Fetched(NamedTuple):
@@ -143,7 +145,7 @@ def _transformers_network(folder: str, architecture: str) -> nn.Module:
         )
     except ImportError as exc:
         raise MissingExtra(f"{architecture} needs another package: {' '.join(str(exc).split())}") from exc
-    if missing := sorted(report["missing_keys"]):
+    if missing := sorted(name for name in report["missing_keys"] if not name.endswith(_FOR_TRAINING)):
         raise InvalidModel(f"{folder} lacks weights of {architecture}, which would be random: {', '.join(missing[:5])}")
     made.config.use_cache = False
 
