@@ -229,7 +229,7 @@ MODELS = (
     Model("PP-OCRv4-det", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_det_infer.onnx", lines, "pages", 8),
     Model("PP-OCRv4-rec", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_rec_infer.onnx", lines, "pages", 8),
     Model("Silero-VAD", "Silero", "silero_vad/data/silero_vad.onnx", voice, "speech", 12),
-    Model("wav2vec2", "Meta", "hf://facebook/wav2vec2-base-960h", speech, "speech", 12),
+    Model("wav2vec2", "Meta", "hf://facebook/wav2vec2-base-960h", speech, "speech", 12, "--input 1x48000"),
     Model("DistilBERT", "Hugging Face", "hf://distilbert/distilbert-base-uncased-finetuned-sst-2-english", text_classes, "sentences", 19),
     Model("MiniLM", "UKP Lab, Xenova", "hf://Xenova/all-MiniLM-L6-v2/onnx/model.onnx", embeddings, "sentences", 19),
     Model("Magika", "Google", "magika/models/standard_v3_3/model.onnx", file_types, "files", 45),
@@ -250,7 +250,8 @@ def intercepted(path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np
         if Path(session._model_path).resolve() != Path(path):
             return outputs
         names = names or [each.name for each in session.get_outputs()]
-        handled = handle({name: np.asarray(value) for name, value in inputs.items()}, dict(zip(names, outputs, strict=True)))
+        arrays = {name: np.asarray(value, np.int32 if isinstance(value, list) else None) for name, value in inputs.items()}  # for Magika
+        handled = handle(arrays, dict(zip(names, outputs, strict=True)))
         return [handled[name] for name in names]
 
     with mock.patch.object(onnxruntime.InferenceSession, "run", run):
