@@ -12,10 +12,9 @@ import msgspec
 import numpy as np
 from numpy.lib.npyio import NpzFile
 
-from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import PictureFiles
+from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec
 
 EXAMPLES_NAME = "examples.npz"
 SPLITS = ("validation", "test")
@@ -75,8 +74,10 @@ def load_examples(directory: Path, split: str) -> Examples:
         images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
         if f"{split}_file_ends" in arrays:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
-            manifest = load_manifest(directory)
-            return Examples(images=PictureFiles(files, manifest.input.shape[1], manifest.frame), labels=labels)
+            channels, height, width, resize = arrays[f"{split}_frame"].tolist()
+            settings = arrays.get(f"{split}_preprocessing")
+            spec = PictureSpec(resize=resize) if settings is None else msgspec.json.decode(settings.tobytes(), type=PictureSpec)
+            return Examples(images=PictureFiles(files, channels, Frame(height, width, spec)), labels=labels)
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)
 
@@ -102,9 +103,11 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
         if isinstance(part.images, PictureFiles):
-            files = part.images.files
+            files, frame = part.images.files, part.images.frame
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
             arrays[f"{split}_file_ends"] = np.cumsum([len(file) for file in files])
+            arrays[f"{split}_frame"] = np.array([part.images.channels, frame.height, frame.width, frame.spec.resize])
+            arrays[f"{split}_preprocessing"] = np.frombuffer(msgspec.json.encode(frame.spec), np.uint8)
         else:
             arrays[f"{split}_images"] = part.images
         arrays[f"{split}_labels"] = part.labels

@@ -161,7 +161,7 @@ def _last_weighted(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> i
 
 def _check_depths(depths: Sequence[int], num_nodes: int) -> None:
     if depths[-1] < 1:
-        raise InvalidModel(f"it has no layer with weights after its first operation, so there is nothing to cut")
+        raise InvalidModel("it has no layer with weights after its first operation, so there is nothing to cut")
     if depths[0] < 1 or list(depths) != sorted(set(depths)):
         raise InvalidModel(
             f"exits branch off after {list(depths)} of {num_nodes} operations, but these numbers must rise from at least 1;"

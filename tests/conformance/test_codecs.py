@@ -54,7 +54,7 @@ def finite_arrays(dtypes: tuple[str, ...] = DTYPES) -> st.SearchStrategy[np.ndar
     """Small arrays of finite values, with extremes and subnormals."""
 
     def of(dtype: str) -> st.SearchStrategy[np.ndarray]:
-        elements = {"allow_nan": False, "allow_infinity": False} if dtype in FLOATS else {}
+        elements = {"allow_nan": False, "allow_infinity": False} if dtype.startswith("float") else {}
         return hnp.arrays(dtype, hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=9), elements=elements or None)
 
     return st.sampled_from(dtypes).flatmap(of)
@@ -101,10 +101,10 @@ def test_any_finite_tensor_round_trips_within_the_estimate(tensor: np.ndarray) -
 
 
 @pytest.mark.parametrize("dtype", [dtype for dtype in DTYPES if dtype not in FLOATS])
-def test_integers_are_exact_whatever_the_codec(codec: Codec, dtype: str) -> None:
-    """Lossy codecs do not change integer tensors, such as images and quantised activations."""
-    info = np.iinfo(dtype)
-    tensor = np.random.default_rng(1).integers(info.min, info.max, size=(2, 50), dtype=dtype, endpoint=True)
+def test_other_types_are_exact_whatever_the_codec(codec: Codec, dtype: str) -> None:
+    """Lossy codecs do not change integers, such as images and quantised activations, nor booleans and float64."""
+    num_levels = 2 if dtype == "bool" else 256
+    tensor = np.random.default_rng(1).integers(0, num_levels, size=(2, 400), dtype=np.uint8).view(dtype)
     np.testing.assert_array_equal(round_trip(codec, tensor), tensor)
 
 

@@ -179,7 +179,7 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
         ({"unlabelled": "elsewhere"}, InvalidConfig, "exclude each other"),
         ({"data": ""}, InvalidConfig, "variants that are trained need"),
         ({"data": "", "epochs": 3}, InvalidConfig, "--epochs needs labelled pictures"),
-        ({"mean": (0.5, 0.5)}, InvalidConfig, "mean and std"),
+        ({"mean": (0.5, 0.4)}, InvalidConfig, "mean and std"),
         ({"shape": (1, 10)}, InvalidConfig, "a network for pictures"),
         ({"weights": __file__}, InvalidModel, "cannot read weights"),
     ],

@@ -12,7 +12,7 @@ from onnx import TensorProto, helper, numpy_helper
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph_variants import int8
-from drlctl.runtime.models.staged_graph import StagedGraph
+from drlctl.runtime.models.staged_graph import StagedGraph, read_by
 from tests.runtime.models.graphs import run
 
 pytestmark = pytest.mark.usefixtures("_small_layers_gain_time")
@@ -105,14 +105,11 @@ def test_open_shapes_are_refused() -> None:
         StagedGraph(model, CUTS, [["logits"]], [4]).specs(0)
 
 
-def test_control_flow_is_refused() -> None:
-    """Graphs with If, Loop or Scan are refused."""
-    model = skip_model()
-    body = helper.make_graph([], "body", [], [helper.make_tensor_value_info("x", TensorProto.FLOAT, SHAPE)])
-    model.graph.input.append(helper.make_tensor_value_info("flag", TensorProto.BOOL, ()))
-    model.graph.node.append(helper.make_node("If", ["flag"], ["chosen"], then_branch=body, else_branch=body))
-    with pytest.raises(InvalidModel, match="If, Loop or Scan"):
-        StagedGraph(model, CUTS, [["logits"]], [4])
+def test_a_branch_reads_tensors_from_outside() -> None:
+    """Its own tensors do not count."""
+    nodes = [helper.make_node("Add", ["a", "b"], ["inner"]), helper.make_node("Relu", ["inner"], ["result"])]
+    body = helper.make_graph(nodes, "body", [], [helper.make_tensor_value_info(name, TensorProto.FLOAT, SHAPE) for name in ("result", "c")])
+    assert set(read_by(helper.make_node("If", ["flag"], ["one", "other"], then_branch=body, else_branch=body))) == {"flag", "a", "b", "c"}
 
 
 def test_segments_of_a_graph() -> None:

@@ -22,6 +22,7 @@ from drlctl.runtime.models.trained_network import ListedLogits
 from drlctl.runtime.models.transfer import FrozenLayers, freeze_start, replace_head, split_frozen
 from drlctl.runtime.models.variant_names import BuildOptions
 from drlctl.runtime.models.zoo import FitSpec
+from drlctl.runtime.pictures import PictureSpec
 from tests.runtime.models.small_networks import Residual, picture, stripes
 
 SIDE = 16
@@ -93,7 +94,7 @@ def test_training_of_the_other_layers(num_exits: int) -> None:
         train_network(ListedLogits(network), stripes(300, 3), FIT)
         freeze_start(network, picture(), 0.5)
         replace_head(network, picture(), 3)
-        network = PixelInput(Normalised(network, (0.0,), (1 / 255,)))
+        network = PixelInput(Normalised(network, PictureSpec(scale=1.0)))
         network = add_exits(network, picture(), at=num_exits) if num_exits else ListedLogits(network, is_tensor=True)
     before = copy.deepcopy(network.eval())
     frozen, trained = split_frozen(network, picture())
