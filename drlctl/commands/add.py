@@ -146,6 +146,8 @@ def _read_classes(path: Path) -> tuple[str, ...]:
         lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
     except (OSError, UnicodeDecodeError) as exc:
         raise InvalidConfig(f"cannot read the names of classes from {path}: {exc}") from exc
+    if not lines:
+        raise InvalidConfig(f"{path} must have the name of a class in each line, but is empty")
     return tuple(line.strip() or str(number) for number, line in enumerate(lines))
 
 

@@ -67,7 +67,6 @@ def command(
     Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
     """
     import msgspec
-    import numpy as np
 
     from drlctl.console.output import print_json
     from drlctl.system.client import Client
@@ -78,13 +77,24 @@ def command(
             return
         answer = client.infer(data, index=index, decision=decision, deadline_s=deadline, ink=ink)
     if output is not None and answer.tensors:
-        with output.open("wb") as file:
-            np.savez(file, allow_pickle=False, **answer.tensors)
+        _save(answer.tensors, output)
     if as_json:
         print_json({**msgspec.structs.asdict(answer), "tensors": _describe(answer.tensors)})
     else:
         _show(answer)
     raise typer.Exit(0 if answer.outcome.status == "ok" else 1)
+
+
+def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
+    """Write a file as numpy.savez does, whose keywords cannot have every name."""
+    import zipfile
+
+    import numpy as np
+
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, tensor in tensors.items():
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
+                np.save(file, tensor, allow_pickle=False)
 
 
 def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:

@@ -50,9 +50,11 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         return _read_picture(path, manifest, manifest.dataset == DRAWINGS if ink is None else ink)
     found = read_arrays(path, manifest.input_names)
     columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
-    if index >= len(columns[0]):
-        raise InvalidInput(f"{path} has {len(columns[0])} examples, so the index must be below that; got {index}")
-    return RequestInput([np.asarray(column[index]) for column in columns])
+    count = len(columns[0])
+    if not 0 <= index < count:
+        raise InvalidInput(f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}")
+    notes = (f"the model got example {index} of the file's {count}",) if count > 1 else ()
+    return RequestInput([np.asarray(column[index]) for column in columns], notes=notes)
 
 
 def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:

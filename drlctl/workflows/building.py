@@ -25,6 +25,7 @@ from drlctl.runtime.progress import Progress
 
 DEFAULT_ARCHITECTURE = "resnet-small"
 """The default architecture for the user's own data.  It takes small pictures with any number of channels, and has early exits."""
+_NEVER_COMPARED = "an earlier drlctl built it without comparing it with the untouched model; add it again to have that checked"
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -175,6 +176,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
     """The figures of a built model, from its manifest and its answers to the test split."""
     manifest = load_manifest(directory)
     variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
+    is_old = not manifest.notes and all(info.largest_difference is None for info in manifest.variants.values())
     return Built(
         name=manifest.model,
         version=manifest.version,
@@ -186,7 +188,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         outputs=manifest.own_outputs,
         settings=describe(manifest),
         notes=manifest.notes,
-        warnings=manifest.warnings,
+        warnings=(*manifest.warnings, *([_NEVER_COMPARED] if is_old else [])),
     )
 
 

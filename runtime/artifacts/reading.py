@@ -36,10 +36,9 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     """Of two objects of a class with a larger IoU, only the more likely one counts."""
 
     def logits(self, scores: np.ndarray) -> np.ndarray:
-        """Scores [..., C] of classes that exclude each other -> logits [..., C]."""
-        if self.scores == LOGITS:
-            return scores
-        return np.log(np.maximum(scores.astype(np.float64), np.finfo(np.float64).tiny))
+        """Scores [..., C] of classes that exclude each other -> finite logits, float64 [..., C]."""
+        values = scores.astype(np.float64)
+        return np.maximum(values, -1e300) if self.scores == LOGITS else np.log(np.maximum(values, 1e-300))
 
     def probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""

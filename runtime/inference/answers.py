@@ -14,7 +14,8 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
     """Whether tensors can be the outputs of an exit.
 
-    A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.
+    A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.  These can
+    have minus infinity, for a class that is impossible.
     """
     info = manifest.variants[variant]
     expected = info.outputs[exit]
@@ -23,7 +24,8 @@ def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.
     else:
         fits = [tensor.size for tensor in outputs] == [math.prod(spec.shape) for spec in expected]
     if fits and manifest.own_outputs:
-        outputs = [outputs[index] for index in manifest.reading.outputs] if manifest.answer in (CLASS, LABELS, BOXES) else ()
+        read = manifest.reading.outputs if manifest.answer in (CLASS, LABELS, BOXES) else ()
+        return all(np.isfinite(outputs[index].max()) for index in read if outputs[index].size)
     return fits and all(np.isfinite(tensor).all() for tensor in outputs)
 
 

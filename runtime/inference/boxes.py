@@ -21,6 +21,9 @@ Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 20
 STRIDES = (8, 16, 32)
 """Pixels between YOLO's candidates at its three scales."""
 
+UNUSED_ROW = -1.0
+"""The confidence with which some detectors fill their list of objects."""
+
 Size = tuple[int, int]
 """Height and width of the network's input."""
 
@@ -114,7 +117,7 @@ def _yolox(size: Size, output: np.ndarray) -> np.ndarray:
 
 def _rows(size: Size, output: np.ndarray) -> np.ndarray:
     x1, y1, x2, y2, confidences, classes = _table(output).T
-    return np.column_stack([x1, y1, x2, y2, classes, _checked(confidences)])
+    return np.column_stack([x1, y1, x2, y2, classes, _checked(confidences, UNUSED_ROW)])
 
 
 def _detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> np.ndarray:
@@ -137,7 +140,7 @@ def _tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.n
 
 def _torchvision(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
     x1, y1, x2, y2 = _table(boxes).T
-    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _checked(scores.reshape(-1))])
+    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _checked(scores.reshape(-1), UNUSED_ROW)])
 
 
 def yolo_cells(size: Size) -> np.ndarray:
@@ -153,9 +156,9 @@ def _table(tensor: np.ndarray) -> np.ndarray:
     return tensor.reshape(tensor.shape[-2:])
 
 
-def _checked(probabilities: np.ndarray) -> np.ndarray:
-    """Raises ValueError for values that are clearly no probabilities, such as coordinates.  Quantised ones can be a little off."""
-    if probabilities.max(initial=0) > 1.1:
+def _checked(probabilities: np.ndarray, lowest: float = -0.1) -> np.ndarray:
+    """Raises ValueError for values that are clearly no probabilities, such as logits.  Quantised ones can be a little off."""
+    if probabilities.max(initial=0) > 1.1 or probabilities.min(initial=0) < lowest:
         raise ValueError("expected probabilities")
     return probabilities
 

@@ -131,6 +131,8 @@ def _class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
 def _class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
     """Logits [1, T, C], or classes [1, T] -> the class of each position."""
     tensor = answer[0]
+    if not tensor.ndim:
+        raise InvalidInput("a sequence must have at least one dimension, got a single number")
     if tensor.dtype.kind in "iu":
         return _sampled(tensor.reshape(1, -1))[0]
     logits = _sampled(tensor.reshape(-1, tensor.shape[-1]).T)

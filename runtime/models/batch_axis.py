@@ -34,13 +34,15 @@ _ACROSS_ROWS = frozenset({
 """Operators whose branch, scale or number of results depends on all rows."""
 
 
-def for_batches(segment: onnx.ModelProto, typical: Sequence[TensorSpec], weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
+def for_batches(
+    segment: onnx.ModelProto, typical: Sequence[TensorSpec], ranks: Mapping[str, int], weights: Weights = NO_WEIGHTS
+) -> tuple[onnx.ModelProto, str]:
     """The segment for batches of any size and "", or the segment as it is and the reason why nodes must run its rows one at a time.
 
-    `typical`: the inputs of one request.
+    `typical`: the inputs of one request.  `ranks`: name of a tensor -> its number of axes.
     """
     try:
-        _check_operators(segment.graph)
+        _check_operators(segment.graph, ranks)
         if any(spec.shape[:1] != (1,) for spec in typical):
             raise InvalidConfig("an input has no batch axis")
         opened = open_batch_axis(segment) if all(map(has_fixed_shape, segment.graph.input)) else segment
@@ -50,20 +52,20 @@ def for_batches(segment: onnx.ModelProto, typical: Sequence[TensorSpec], weights
     return opened, ""
 
 
-def _check_operators(graph: onnx.GraphProto) -> None:
+def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
     """Raise InvalidConfig for operators through which one row can change the answer of another, even if random rows do not show it."""
     constants = {tensor.name: tensor for tensor in graph.initializer}
     for node in graph.node:
-        if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants)):
+        if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants, ranks)):
             raise InvalidConfig(f"its operator {node.op_type} looks at all rows of a batch at once")
 
 
-def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto]) -> bool:
+def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto], ranks: Mapping[str, int]) -> bool:
     """Also True without axes, which means all, and for axes that are not known."""
     axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
     if len(node.input) > 1 and node.input[1] in constants:
         axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()
-    return not axes or 0 in axes
+    return not axes or 0 in axes or -ranks.get(node.input[0], 1) >= min(axes)
 
 
 def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
@@ -111,7 +113,7 @@ def check_batch_axis(
             raise InvalidConfig(f"output {value.name!r} has no batch axis")
         wanted = np.concatenate(expected).astype(np.float64)
         step = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
-        tolerance = 1e-4 * max(1.0, float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0))) if found.dtype.kind == "f" else step
+        tolerance = 1e-4 * float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0)) if found.dtype.kind == "f" else step
         if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
             raise InvalidConfig(
                 f"output {value.name!r} differs between single rows and a batch of {num_rows}, so the model mixes its batch"

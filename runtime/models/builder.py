@@ -30,6 +30,7 @@ from drlctl.runtime.models.factories import find_factory
 from drlctl.runtime.models.fingerprints import hash_factory
 from drlctl.runtime.models.graph_exits import add_graph_exits, choose_features
 from drlctl.runtime.models.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.masks import RANDOM
 from drlctl.runtime.models.match_stages import stage_like
 from drlctl.runtime.models.measure import measure, write_manifest
 from drlctl.runtime.models.network_variants import DENSE, Form, check_forms, make_forms, make_untrained
@@ -100,7 +101,7 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
         original = _original(spec, len(classes), splits["train"], trained, lambda phase, done: progress(phase, done * share))
         manifest = _describe(spec, original, classes, splits)
         manifest = _write_variants(spec, original, manifest, splits, directory, report)
-        if spec.labels == "network" or (spec.has_labels and spec.is_untouched):
+        if spec.dataset and spec.own_inputs:
             report("answering with the untouched model", 0.5)
             manifest, splits = _with_answers(spec, original, manifest, splits)
     write_manifest(manifest, directory)
@@ -112,6 +113,8 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
 def _original(spec: ModelSpec, num_classes: int, train: Examples, trained: Path, progress: Progress) -> _Original:
     """The graph of every form, from the specification's ONNX file or from its networks, and the untouched model."""
     convert = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert if spec.is_untouched else list
+    if spec.graph and not spec.own_inputs:
+        raise InvalidModel(f"an earlier drlctl added {spec.name}, so it cannot be changed; add it again with `drlctl models add`")
     if spec.graph:
         model = onnx_file.read_graph(Path(spec.graph))
         return _Original({DENSE: Exported(onnx_file.without_maps(model), *onnx_file.graph_size(model))}, in_onnx_runtime(model), convert)
@@ -123,7 +126,7 @@ def _original(spec: ModelSpec, num_classes: int, train: Examples, trained: Path,
     progress("exporting", 1.0)
 
     def export(form: Form) -> Exported:
-        model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs))
+        model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs), keeps_names=not spec.is_untouched)
         if spec.num_exits and len(model.graph.output) == 1:  # torch.fx could not trace the network
             model = add_graph_exits(model, train, spec.num_exits, num_classes)
         return Exported(model, form.num_parameters, form.flops)
@@ -181,7 +184,11 @@ def _write_variants(
     cases = _cases(spec, original, splits[SPLITS[0]])
     tolerance = HALF_TOLERANCE if onnx_file.precision(dense.model) == "float16" else TOLERANCE
     variants = CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
-    names = tuple(own.name for own in manifest.own_outputs)
+    if not cases and not spec.graph and RANDOM.isdisjoint(node.op_type for node in dense.model.graph.node):
+        raise InvalidModel(
+            f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
+        )
+    names = tuple(own.name for own in spec.own_outputs)
     progress("cutting, and comparing with the untouched model", 0.0)
     try:
         if not cases:
@@ -193,7 +200,7 @@ def _write_variants(
         variants.add_whole(dense.model, original.answer(example), _reason(exc))
         kept = [EXACT]
     else:
-        names = names or graph.exit_outputs[-1]
+        names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
         dense = Exported(graph.model, *onnx_file.graph_size(graph.model)) if spec.graph else dense
         for number, name in enumerate(name for name in spec.variants if name != EXACT):
             progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
@@ -209,6 +216,8 @@ def _write_variants(
             info=replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
         )
     notes = (*variants.notes, *(spec.notes if variants.is_cut else ()))
+    if spec.own_inputs and not spec.is_untouched:
+        notes += ("it takes pictures, but not its module's own tensors, because drlctl has trained the module or a form of it",)
     return replace(with_variants(manifest, written), output_names=names, notes=notes)
 
 
@@ -266,7 +275,7 @@ def _with_answers(
     kind, splits = kind_of(manifest), dict(splits)
 
     def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
-        outputs = original.answer(examples.inputs(index))[-1 if spec.has_exits else 0 :]
+        outputs = original.answer(examples.inputs(index))[-1 if len(manifest.exit_ends) > 1 else 0 :]
         return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
 
     scores = []

@@ -74,17 +74,20 @@ def is_listed(answer: Any) -> bool:
     return isinstance(answer, torch.Tensor) or (isinstance(answer, list | tuple) and all(isinstance(each, torch.Tensor) for each in answer))
 
 
-def export_graph(network: nn.Module, example: Example, input_names: Sequence[str] = ("input",)) -> onnx.ModelProto:
+def export_graph(
+    network: nn.Module, example: Example, input_names: Sequence[str] = ("input",), *, keeps_names: bool = True
+) -> onnx.ModelProto:
     """Export a network with one example to a graph with inferred shapes.
 
     The network is switched to evaluation mode.  `exit_outputs` says which outputs are exits; a dictionary, dataclass or nested list is one
-    answer, whose tensors keep their names.  torch's exporter folds batch normalisation into the convolution before it.
+    answer, whose tensors keep their names unless `keeps_names` is false; a name such as `mean` can collide with an inner one.
+    torch's exporter folds batch normalisation into the convolution before it.
     Raises InvalidModel if the network fails on the example, returns something else, or cannot be exported.
     """
     inputs = (example,) if isinstance(example, torch.Tensor) else tuple(example)
     answer = check_outputs(network.eval(), example)
     listed = is_listed(answer)
-    names = None if listed else list(name_tensors(answer))
+    names = None if listed else [name if keeps_names else f"answer.{name}" for name in name_tensors(answer)]
     exported = network if listed else _ListedAnswer(network).eval()
     try:
         with _quiet(), sdpa_kernel(SDPBackend.MATH):  # others lay out masked attention differently than the exported operators

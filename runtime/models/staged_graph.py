@@ -78,6 +78,11 @@ class StagedGraph:
         _strip(model.graph)
         return int(model.ByteSize())
 
+    @cached_property
+    def ranks(self) -> dict[str, int]:
+        """Name of a tensor -> its number of axes."""
+        return {name: len(value.type.tensor_type.shape.dim) for name, value in self._values.items()}
+
     def specs(self, cut: int) -> tuple[TensorSpec, ...]:
         """Shape and dtype of each tensor of a cut."""
         return tuple(tensor_spec(self._values.get(name), name) for name in self.cuts[cut])
@@ -146,12 +151,21 @@ class StagedGraph:
         typical = self._values[name]
         if not self.declared:
             return typical
-        extents = typical.type.tensor_type.shape.dim
-        inferred = self._inferred[name].type.tensor_type.shape.dim if name in self._inferred else ()
-        shape: list[int | None] = [one.dim_value if one.HasField("dim_value") else None for one in inferred]
-        if len(shape) != len(extents) or any(one not in (None, other.dim_value) for one, other in zip(shape, extents, strict=True)):
+        kind = typical.type.tensor_type
+        inferred = self._inferred.get(name, onnx.ValueInfoProto()).type.tensor_type
+        if not inferred.HasField("shape") and self._ranks_can_vary:
+            return helper.make_tensor_value_info(name, kind.elem_type, None)
+        shape = [one.dim_value if one.HasField("dim_value") else None for one in inferred.shape.dim]
+        extents = [one.dim_value for one in kind.shape.dim]
+        if len(shape) != len(extents) or any(one not in (None, other) for one, other in zip(shape, extents, strict=True)):
             shape = [None] * len(extents)
-        return helper.make_tensor_value_info(name, typical.type.tensor_type.elem_type, shape)
+        return helper.make_tensor_value_info(name, kind.elem_type, shape)
+
+    @cached_property
+    def _ranks_can_vary(self) -> bool:
+        """Whether a tensor can have another number of axes for another input."""
+        has_loose_input = any(not value.type.tensor_type.HasField("shape") for value in self.declared)
+        return has_loose_input or any(node.op_type in ("If", "Loop", "Squeeze") for node in self.model.graph.node)
 
     @cached_property
     def _inferred(self) -> dict[str, onnx.ValueInfoProto]:
@@ -209,6 +223,8 @@ def check_well_formed(model: onnx.ModelProto) -> None:
     del checked.graph.initializer[:]
     checked.graph.initializer.extend(kept)
     checked.graph.input.extend(helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims) for tensor in weights)
+    for value in (*checked.graph.input, *checked.graph.output):
+        value.type.tensor_type.shape.SetInParent()  # the checker requires a shape, but ONNX Runtime does not
     onnx.checker.check_model(checked)
 
 

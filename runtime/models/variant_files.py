@@ -38,7 +38,7 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
     segments, reasons = {}, {}
     for start, stop, exit in thin.segments():
         key = segment_key(start, stop, exit)
-        segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), arrays)
+        segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), thin.ranks, arrays)
         segments[key] = _write(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
     info = VariantInfo(
         cuts=(inputs, *(graph.specs(cut) for cut in range(1, graph.num_stages + 1))),

@@ -155,6 +155,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(f"{self.name}: a slim variant is trained from scratch, so it needs epochs; use pruned instead")
         if self.further_inputs and self.is_trained_here:
             raise InvalidConfig(f"{self.name}: only a network with one input can be trained here, got {', '.join(self.inputs)}")
+        if len(self.own_outputs) > 1 and self.is_trained_here:
+            raise InvalidConfig(f"{self.name}: only a network with one output, or with --exits, can be trained here")
         for form, share in self.flops_shares.items():
             if form not in SHARED_FORMS or not 0 < share < 1:
                 raise InvalidConfig(

@@ -16,6 +16,7 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import load_sample, sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.inference.difficulty_fit import NUM_FOLDS
 from drlctl.runtime.models.difficulty import fit_difficulty, supports_difficulty
 from drlctl.runtime.node.input_inspector import inspect_input
 from drlctl.runtime.profiling.profile import DifficultyProfile, write_levels
@@ -49,8 +50,8 @@ def measure_payload_lookup_s(slowdown: float) -> tuple[float, float]:
 
 
 def profile_difficulty(model_dir: Path, slowdown: float) -> DifficultyProfile | None:
-    """Fit the model's difficulty predictor, and record its predictions for all examples; None if the model cannot have one."""
-    if not supports_difficulty(load_manifest(model_dir)):
+    """Fit the model's difficulty predictor, and record its predictions for all examples; None if it has too few, or cannot have one."""
+    if not supports_difficulty(load_manifest(model_dir)) or len(load_sample(model_dir, "validation").labels) < NUM_FOLDS:
         return None
     fitted, examples, manifest = fit_difficulty(model_dir), load_sample(model_dir, "test"), load_manifest(model_dir)
     inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]

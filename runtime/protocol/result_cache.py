@@ -51,7 +51,7 @@ class RequestCache:
 
     def add(self, manifest: Manifest) -> None:
         """Cache the answers of this model too."""
-        if self._by_similarity:
+        if self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):  # sketches ignore scale and offset
             self._sketchers[manifest.model] = Sketcher(manifest.inputs)
 
     @property

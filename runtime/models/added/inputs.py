@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -39,8 +40,7 @@ def module_inputs(arrays: Mapping[str, np.ndarray], options: AddOptions, picture
     Raises InvalidConfig if nothing says them, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
-        names = list(arrays) if len(arrays) > 1 else ["input"]
-        return [_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in zip(names, arrays.values(), strict=True)]
+        return [_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
     shape = options.shape or ((1, 3, *picture) if picture else ())
     if not shape:
         raise InvalidConfig("the input is unknown; give pictures, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
@@ -70,6 +70,20 @@ def typical_inputs(types: Sequence[TensorType], options: AddOptions, length: int
             raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
         specs.append(TensorSpec(shape=shape, dtype=own.dtype))
     return specs
+
+
+def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
+    """Whether a request is one row of floats, such as [1, T] or [1, 1, T]."""
+    first, *further = inputs
+    return not further and first.dtype == "float32" and sum(extent > 1 for extent in first.shape) == 1
+
+
+def with_channels(own: TensorType, shape: Sequence[int]) -> TensorType:
+    """An input that shows on which axis a picture has its channels.  `shape`: that of --input, which says so if the file does not."""
+    declared = own.shape or (None,) * 4
+    if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(msgspec.structs.replace(own, shape=tuple(shape))):
+        return msgspec.structs.replace(own, shape=(*declared[:3], shape[3]))
+    return own
 
 
 def can_take_pictures(types: Sequence[TensorType]) -> bool:
@@ -105,10 +119,20 @@ def assumed_pictures(known: Settings, channels: int) -> list[Source]:
     is_imagenet = channels == 3 and known.scale in (None, IMAGENET.scale)
     usual = IMAGENET if is_imagenet else PictureSpec()
     order = -1 if known.colours == "bgr" else 1
-    fit = "crop" if known.answer in (CLASS, LABELS, "embedding") or known.resize else "stretch"
+    fit = "crop" if known.answer in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
     values = msgspec.structs.replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
     return [Source(ASSUMED, family), Source(ASSUMED, values)]
+
+
+def adapted_pictures(published: Settings, known: Settings) -> Source:
+    """The maker's settings that must follow another size or order of colours than the maker's own.  They come before the maker's."""
+    changes: dict[str, Any] = {}
+    if published.size and published.resize and known.size and known.size != published.size:
+        changes["resize"] = round(published.resize * min(known.size) / min(published.size))
+    if known.colours and known.colours != (published.colours or "rgb"):
+        changes |= {name: values[::-1] for name in ("mean", "std") if (values := getattr(published, name))}
+    return Source(ASSUMED, Settings(**changes))
 
 
 def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:

@@ -42,6 +42,8 @@ _KEEPS_VALUES = frozenset({"Cast", "DequantizeLinear", "Flatten", "Identity", "Q
 
 def read_graph(path: Path) -> onnx.ModelProto:
     """Read an ONNX file, with its external weights inside.  Raises InvalidModel unless ONNX Runtime loads it too."""
+    if path.suffix == ".ort":
+        raise InvalidModel(f"{path} has ONNX Runtime's own format, which drlctl cannot read; give the ONNX file from which it was made")
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
         outside = [tensor for tensor in _tensors(model.graph) if external_data_helper.uses_external_data(tensor)]
@@ -52,6 +54,9 @@ def read_graph(path: Path) -> onnx.ModelProto:
         trial_session(model, optimised=False)
     except Exception as exc:  # exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base
         raise InvalidModel(f"{path} is not an ONNX model that ONNX Runtime can load: {exc}") from exc
+    outputs = {value.name: value for value in model.graph.output}  # one that is listed twice is sent once
+    del model.graph.output[:]
+    model.graph.output.extend(outputs.values())
     return model
 
 
@@ -84,7 +89,7 @@ def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
 
 def inputs_of(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
     """The graph's inputs, without the weights that older files list among them.  Raises InvalidModel if there is none."""
-    weights = {tensor.name for tensor in model.graph.initializer}
+    weights = {tensor.name for tensor in (*model.graph.initializer, *(sparse.values for sparse in model.graph.sparse_initializer))}
     inputs = [value for value in model.graph.input if value.name not in weights]
     if not inputs:
         raise InvalidModel("an ONNX model must have an input, got none")

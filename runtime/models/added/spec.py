@@ -6,6 +6,7 @@ Needs the `train` extra.
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,20 +17,24 @@ from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.artifacts.reading import CLASS, Reading
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.added import hub, onnx_file
 from drlctl.runtime.models.added.inputs import (
+    OTHER_LENGTH,
     PICTURE_SETTINGS,
     PICTURE_SIDE,
+    adapted_pictures,
     assumed_pictures,
     can_take_pictures,
+    can_take_sounds,
     module_inputs,
     picture_spec,
     pixels_input,
     typical_inputs,
+    with_channels,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, Sighting, find_meaning
 from drlctl.runtime.models.added.published import config_folder, published_settings
@@ -55,6 +60,8 @@ FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
 HUB_FACTORY = f"{hub.__name__}:network"
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+_OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
+"""The options whose names are not those of their settings."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
 
 
@@ -88,6 +95,8 @@ def add_spec(target: str, options: AddOptions) -> ModelSpec:
     network = _find_network(target, options)
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
+    if options.settings.resize and not options.settings.fit:
+        options = replace(options, settings=replace(options.settings, fit="crop"))
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_pictures):
         raise InvalidConfig("--epochs needs labelled pictures; give them with --data")
@@ -96,10 +105,37 @@ def add_spec(target: str, options: AddOptions) -> ModelSpec:
     settings, origins = merge(sources)
     if spec.pictures is not None:
         channels = spec.input.shape[1]
-        settings, origins = merge([*sources, *assumed_pictures(settings, channels)])
+        adapted = adapted_pictures(merge(network.published)[0], settings)
+        settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assumed_pictures(settings, channels)])
         spec = replace(spec, pictures=picture_spec(settings, spec.own_inputs[0], channels))
     spec = replace(spec, answer=settings.answer or "", classes=settings.classes or (), origins=origins)
+    _check_all_used(spec, options)
     return spec if options.variants else _with_default_variants(spec, network)
+
+
+def _check_all_used(spec: ModelSpec, options: AddOptions) -> None:
+    """Raise InvalidConfig for an option that has no effect on this model."""
+    pictures, own = spec.pictures or PictureSpec(), spec.own_inputs[0]
+    needs = {
+        "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
+        "a crop to a smaller input": (("resize",), pictures.fit == "crop" and pictures.resize >= min(spec.input.shape[2:], default=0)),
+        "--fit letterbox or pad": (("padding",), pictures.fit in ("letterbox", "pad")),
+        "colour pictures": (("colours",), spec.input.shape[1:2] == (3,)),
+        "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
+        "--answer class or labels": (("scores",), spec.answer in (CLASS, LABELS)),
+        "--answer class, labels or boxes": (("classes",), spec.answer in (CLASS, LABELS, BOXES)),
+        "--answer boxes": (("boxes", "min_confidence", "max_overlap"), spec.answer == BOXES),
+    }
+    for need, (names, is_met) in needs.items():
+        for name in (name for name in names if not is_met and getattr(options.settings, name) is not None):
+            raise InvalidConfig(f"{_OPTIONS.get(name, '--' + name.replace('_', '-'))} has no effect, because it needs {need}; leave it out")
+    typical = {name: each.shape for name, each in spec.inputs.items()}
+    given = {name: each.shape for name, each in options.further_inputs.items()}
+    given |= {next(iter(typical)): options.shape} if options.shape and spec.pictures is None else {}
+    if any(typical.get(name) != shape for name, shape in given.items()):
+        raise InvalidConfig(f"--input has {given}, but the network and its data have {typical}; leave it out")
+    if options.dtype not in ("float32", own.dtype):
+        raise InvalidConfig(f"--dtype is {options.dtype}, but the network and its data have {own.dtype}; leave it out")
 
 
 def _find_network(target: str, options: AddOptions) -> _Network:
@@ -143,7 +179,7 @@ def _plain_spec(target: str, network: _Network, options: AddOptions) -> ModelSpe
     """The specification without its inputs and the meaning of its outputs."""
     source = options.data or options.unlabelled
     return ModelSpec(
-        name=options.name or network.name,
+        name=options.name or re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model",
         factory=network.factory,
         arguments=network.arguments or {},
         weights=str(import_weights(Path(options.weights))) if options.weights else "",
@@ -177,28 +213,25 @@ def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: AddOp
         inputs = [spec_of(tensor) for tensor in example]
         spec = replace(spec, example=str(import_example(Path(data.source), [own.name for own in types])) if options.example else "")
     elif wants_pictures or (may_take_pictures and can_take_pictures(types)):
+        types = [with_channels(own, options.shape) for own in types]
         pixels, is_fixed = pixels_input(types, options, known.size)
         inputs = [pixels]
         spec = replace(spec, pictures=PictureSpec(), scale_pixels=True)
         if options.shape or (is_fixed and network.model is not None) or not known.size:
             origin = OPTION if options.shape else GRAPH if is_fixed and network.model is not None else ASSUMED
             sources.append(Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3]))))
-    elif data.sounds or known.sampling_rate_hz:
-        rate_hz = known.sampling_rate_hz or read_rate_hz(data.sounds[0])
-        inputs = typical_inputs(types, options, rate_hz)
-        if [each.dtype for each in inputs] != ["float32"]:
-            raise InvalidConfig(f"a network for sounds must have one input of float32, got {', '.join(each.dtype for each in inputs)}")
-        sources.append(
-            Source(
-                OPTION if options.shape else ASSUMED if None in (types[0].shape or ())[1:] else GRAPH,
-                Settings(size=(1, max(inputs[0].shape))),
-            )
-        )
-        spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
     else:
-        inputs = typical_inputs(types, options)
+        rate_hz = known.sampling_rate_hz or (read_rate_hz(data.sounds[0]) if data.sounds else 0)
+        inputs = typical_inputs(types, options, rate_hz or OTHER_LENGTH)
+        if rate_hz and can_take_sounds(inputs):
+            origin = OPTION if options.shape else ASSUMED if None in (types[0].shape or ())[1:] else GRAPH
+            sources.append(Source(origin, Settings(size=(1, max(inputs[0].shape)))))
+            spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
+        elif data.sounds:
+            got = ", ".join(f"{each.dtype}{list(each.shape)}" for each in inputs)
+            raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
     first, *further = inputs
-    is_named = network.model is not None or (data.arrays is not None and bool(further))
+    is_named = network.model is not None or (data.arrays is not None and (bool(further) or types[0].name != "input"))
     spec = replace(
         spec,
         input=first,
@@ -213,9 +246,12 @@ def _own_inputs(network: _Network, data: _Data, options: AddOptions, picture: tu
     if network.model is not None:
         return [onnx_file.tensor_type(value) for value in onnx_file.inputs_of(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
-    if len(arrays) > 1:
+    if arrays:
         arguments = list(inspect.signature(call_factory(network.factory, network.arguments or {}).forward).parameters)
-        if unknown := [name for name in arrays if name not in arguments]:
+        unknown = [name for name in arrays if name not in arguments]
+        if len(arrays) == 1 and (unknown or arguments[0] in arrays):  # it is passed by position
+            return module_inputs({"input": next(iter(arrays.values()))}, options, picture)
+        if unknown:
             raise InvalidDataset(
                 f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
             )

@@ -5,7 +5,7 @@ They are in a file of `numpy.savez`, with one array [N, ...] for each input of t
     labels    whole numbers [N], indices of the network's outputs
     classes   names of the outputs
 
-An input that is the same for all examples may have an array without the first axis.
+An input of an ONNX file that is the same for all examples may have an array without the first axis.
 A file of `numpy.save` has one array, which is called `input`.
 """
 
@@ -77,6 +77,8 @@ def in_order(inputs: Mapping[str, T], names: Sequence[str], source: object) -> l
 def by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
     """For each input, its tensors of all N examples as messages carry them: [N, ...].  `source`: for the message of InvalidDataset."""
     arrays = in_order(found.inputs, [own.name for own in types], source)
+    if [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)] and arrays[0].ndim == 1 and found.labels is None:
+        arrays = [arrays[0][None]]  # one series of numbers, and not many of length 1
     columns = [to_message(_examples_of(array, own, source)) for array, own in zip(arrays, types, strict=True)]
     counts = {len(column) for column in columns if len(column) != 1} | ({len(found.labels)} if found.labels is not None else set())
     if len(counts) > 1 or 0 in counts:

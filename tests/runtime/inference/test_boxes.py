@@ -85,8 +85,14 @@ def test_pictures_without_objects() -> None:
 
 @pytest.mark.parametrize(
     ("layout", "outputs"),
-    [("yolov8", [np.zeros(10)]), ("yolov8", [np.full((56, 84), 20.0)]), ("rows", [np.zeros((10, 7))]), ("ssd", [SHARES, np.zeros((5, 4))])],
-    ids=["no table", "keypoints in place of probabilities", "a further column", "other numbers of boxes and scores"],
+    [
+        ("yolov8", [np.zeros(10)]),
+        ("yolov8", [np.full((56, 84), 20.0)]),
+        ("yolov5", [np.full((3, 7), -5.0)]),
+        ("rows", [np.zeros((10, 7))]),
+        ("ssd", [SHARES, np.zeros((5, 4))]),
+    ],
+    ids=["no table", "keypoints in place of probabilities", "logits", "a further column", "other numbers of boxes and scores"],
 )
 def test_other_answers_are_refused(layout: str, outputs: list[np.ndarray]) -> None:
     """The message has the expected layout."""

@@ -152,6 +152,40 @@ def test_masks_can_be_boolean(tmp_path: Path) -> None:
     np.testing.assert_allclose(logits, network(*example).detach(), atol=1e-5)
 
 
+class Signs(nn.Module):
+    """A network with two optional inputs, whose answer has the name of an operation in it."""
+
+    def forward(self, plus: torch.Tensor | None = None, minus: torch.Tensor | None = None) -> dict[str, torch.Tensor]:
+        """float32 [N, 3] -> its mean, or the negative of it"""
+        return {"mean": plus.mean(1) + 0.0 if plus is not None else -minus.mean(1)}
+
+
+def test_a_single_array_goes_to_the_argument_with_its_name(tmp_path: Path) -> None:
+    """With another name, it is the first one."""
+    ones = np.ones((1, 3), np.float32)
+    for name, expected in (("minus", -1), ("anything", 1)):
+        engine = Engine(build_spec(add_spec(f"{__name__}:Signs", AddOptions(example=save(tmp_path / "a.npz", **{name: ones}))), tmp_path))
+        assert (engine.manifest.output_names, engine.run("fp32", 0, engine.manifest.num_stages, 0, [ones])) == (("mean",), [expected])
+
+
+class Counting(nn.Module):
+    """A network that remembers its inputs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("total", torch.zeros(1, 3))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """float32 [1, 3] -> the sum of all inputs so far"""
+        return self.total.add_(x) * 1.0
+
+
+def test_a_module_with_a_state_is_refused(tmp_path: Path) -> None:
+    """Its export would give the same answer each time."""
+    with pytest.raises(InvalidModel, match="make the state an input"):
+        build_spec(add_spec(f"{__name__}:Counting", AddOptions(shape=(1, 3))), tmp_path)
+
+
 class Motion(nn.Module):
     """A classifier of sensor windows: the strongest channel."""
 

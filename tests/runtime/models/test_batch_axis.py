@@ -33,7 +33,7 @@ def graph(
 
 def batched(single: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
     """`for_batches` of a model with fixed shapes."""
-    return for_batches(single, [tensor_spec(value, value.name) for value in single.graph.input], weights)
+    return for_batches(single, [tensor_spec(value, value.name) for value in single.graph.input], {"x": 2}, weights)
 
 
 def test_every_segment_of_a_built_model_is_open(digits_model: Path) -> None:
@@ -114,15 +114,16 @@ def test_mixed_batch_is_refused() -> None:
     assert "mixes its batch" in reason
 
 
-def test_rows_that_meet_only_for_rare_inputs_are_not_batched() -> None:
+@pytest.mark.parametrize("axes", [[], [0, 1], [-2, -1]])
+def test_rows_that_meet_only_for_rare_inputs_are_not_batched(axes: list[int]) -> None:
     """The largest value of the whole batch changes the answer only if it is above 100, which random rows never are."""
     nodes = [
-        helper.make_node("ReduceMax", ["x"], ["top"]),
+        helper.make_node("ReduceMax", ["x", "axes"], ["top"]),
         helper.make_node("Cast", ["limit"], ["floor"], to=TensorProto.FLOAT),
         helper.make_node("Max", ["top", "floor"], ["scale"]),
         helper.make_node("Div", ["x", "scale"], ["y"]),
     ]
-    assert "ReduceMax" in batched(graph(nodes, {"limit": [100]}, (1, 3), (1, 3)))[1]
+    assert "ReduceMax" in batched(graph(nodes, {"limit": [100], "axes": axes}, (1, 3), (1, 3)))[1]
 
 
 @pytest.mark.parametrize(("rows", "opened"), [(4, True), (1, False)])

@@ -172,5 +172,9 @@ def test_whole_graph_is_the_network(exported: Exported) -> None:
 
 def test_requests_can_be_computed_together(exported: Exported, request: pytest.FixtureRequest) -> None:
     """The batch axis of every network except the LSTM can be made dynamic."""
-    _, reason = for_batches(exported.model, [spec_of(exported.example.numpy())])
+    _, reason = for_batches(
+        exported.model,
+        [spec_of(exported.example.numpy())],
+        {value.name: len(value.type.tensor_type.shape.dim) for value in exported.model.graph.value_info},
+    )
     assert bool(reason) == ("lstm" in request.node.name)

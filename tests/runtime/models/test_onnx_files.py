@@ -87,6 +87,15 @@ def test_lengths_travel_across_cuts(tmp_path: Path) -> None:
         assert engine.run("fp32", cut, engine.manifest.num_stages, 0, tensors)[0].shape == (1, 5, 3)
 
 
+def test_the_number_of_axes_can_vary_at_a_cut(tmp_path: Path) -> None:
+    """Squeeze removes the axis of time if that has the length 1."""
+    file = write(tmp_path, f"(float[1,T,3] in) => (float[3] y) {{ x = Squeeze(in)  {LAYERS}  y = MatMul(d, w) }}", w=EYE + 1)
+    engine = add(file)
+    assert engine.manifest.num_stages > 1
+    for length in (1, 4):
+        assert_like_file(engine, file, np.ones((1, length, 3), np.float32))
+
+
 def test_branches_read_tensors_from_before_a_cut(tmp_path: Path) -> None:
     """Both branches are right, also the one that no example took.  Requests are not batched, because they share the condition."""
     branches = "then_branch = yes () => (float[1,3] t) { t = Add(d, a) }, else_branch = no () => (float[1,3] e) { e = Neg(x) }"

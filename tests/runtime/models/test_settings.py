@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
-from drlctl.runtime.inference.answers import best_class, class_probabilities
+from drlctl.runtime.inference.answers import best_class, class_probabilities, is_answer
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import describe
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, assert_like_file, paint, write
@@ -67,6 +67,48 @@ def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> N
     manifest = add(classifier(tmp_path)).manifest
     assert (manifest.answer, manifest.classes) == ("tensors", ())
     assert "what config.json says about the outputs is not used" in manifest.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"standardise": True},
+        {"min_confidence": 0.9},
+        {"padding": 0},
+        {"resize": 8},
+        {"resize": 32, "fit": "stretch"},
+        {"answer": "tensors", "scores": "logits"},
+        {"answer": "tensors", "classes": ("a", "b", "c")},
+        {"dtype": "int64"},
+    ],
+    ids=str,
+)
+def test_an_option_without_effect_is_refused(options: dict[str, Any], tmp_path: Path) -> None:
+    """The model is a classifier of pictures."""
+    with pytest.raises(InvalidConfig, match="leave it out"):
+        add(classifier(tmp_path), **PLAIN, **options)
+
+
+def test_the_makers_settings_follow_the_graph_and_the_options(tmp_path: Path) -> None:
+    """A crop keeps its share in a smaller input, and each colour keeps its mean."""
+    config = {"image_processor_type": "ConvNextImageProcessor", "size": 224, "image_mean": [0.1, 0.2, 0.3]}
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(config))
+    found = settings(add(classifier(tmp_path), colours="bgr"))
+    assert (found["--resize"], found["--mean"]) == (("shorter side 18, before the crop", "assumed"), ("0.3,0.2,0.1", "assumed"))
+
+
+def test_channels_can_be_last_where_the_file_does_not_say(tmp_path: Path) -> None:
+    """Then --input does."""
+    engine = add(write(tmp_path, "(float[N,H,W,C] x) => (float[N,H,W,C] y) { y = Neg(x) }"), shape=(1, 16, 16, 3), **PLAIN)
+    assert answers(engine, [RED])[0][0][0, 0, 0].tolist() == [-1, 0, 0]
+
+
+def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
+    """Other values that are not finite are no answer."""
+    manifest = add(classifier(tmp_path), **PLAIN).manifest
+    assert best_class(manifest, [np.float32([[0, -np.inf, 0]])]) == (0, 0.5)
+    valid = [is_answer(manifest, "fp32", 0, [np.float32([[0, value, 0]])]) for value in (-np.inf, np.inf, np.nan)]
+    assert valid == [True, False, False]
 
 
 def test_options_for_pictures_do_not_vanish_with_arrays(tmp_path: Path) -> None:

@@ -89,6 +89,12 @@ def test_arrays_are_divided_as_the_inputs_are_declared() -> None:
     assert [column.shape for column in by_example(Arrays(arrays, None, ()), types, "")] == [(2, 1, 4), (2, 4), (2, 3, 4), (2,)]
 
 
+def test_a_series_is_one_example() -> None:
+    """The only input has any length, and no batch axis."""
+    (column,) = by_example(Arrays({"x": IDS[0]}, None, ()), [TensorType(name="x", dtype="int64", shape=(None,))], "")
+    assert column.shape == (1, 4)
+
+
 def test_an_input_may_be_called_labels(tmp_path: Path) -> None:
     """The array is then that input."""
     np.savez(tmp_path / "a.npz", labels=IDS)

@@ -102,5 +102,7 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
     assert unlabelled.variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidConfig, match="or 1x16000 for sounds"):
         add_spec(FACTORY, AddOptions(data=data))
-    with pytest.raises(InvalidConfig, match="one input of float32, got int64"):
+    with pytest.raises(InvalidConfig, match=r"one input of float32, like \[1, T\], got int64"):
         add_spec(FACTORY, AddOptions(data=data, shape=(1, 256), dtype="int64"))
+    with pytest.raises(InvalidConfig, match=r"got float32\[1, 80, 300\]; give others as arrays"):
+        add_spec(FACTORY, AddOptions(data=data, shape=(1, 80, 300)))
