@@ -92,7 +92,7 @@ def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[ob
             do(received(result, [LOGITS], at_s=at_s, source="up"))
         else:
             do(tick(at_s))
-    return by_step
+    return [sorted(messages, key=repr) for messages in by_step]  # those of one instant have no order
 
 
 @given(steps=STEPS, starts=st.sets(st.integers(0, 29)))
