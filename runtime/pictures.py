@@ -111,6 +111,11 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
                 f" got {self.mean}, {self.std} and the scale {self.scale}"
             )
 
+    @property
+    def averages(self) -> bool:
+        """Whether the interpolation averages over all pixels when it shrinks a picture."""
+        return self.interpolation not in ("nearest", "opencv")
+
     def check_channels(self, channels: int) -> None:
         """Raise InvalidConfig unless mean and std fit pictures with so many channels."""
         if not {len(self.mean), len(self.std)} <= {1, channels}:
@@ -194,7 +199,7 @@ class Frame(NamedTuple):
     def reduce(self, image: Image.Image) -> None:
         """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more, if the filter averages."""
         needed = REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(image.size)
-        if needed < 1 and self.spec.interpolation not in ("nearest", "opencv"):
+        if needed < 1 and self.spec.averages:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from drlctl.runtime.errors import InvalidInput, InvalidModel
+from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidModel
 from drlctl.runtime.factory import import_factory
 
 
@@ -36,6 +36,8 @@ def call_factory(target: str, arguments: Mapping[str, Any]) -> nn.Module:
     factory = find_factory(target)
     try:
         network = factory(**arguments)
+    except DrlctlError:
+        raise
     except Exception as exc:
         raise InvalidModel(f"{target} raised {type(exc).__name__}: {exc}") from exc
     if not isinstance(network, nn.Module):
