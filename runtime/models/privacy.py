@@ -98,7 +98,10 @@ def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray, code
     """
 
     def received(picture: np.ndarray) -> list[np.ndarray]:
-        return [averaged(tensor) for tensor in unpack(pack(engine.run(variant, 0, cut, None, [picture]), codec)).tensors]
+        tensors = unpack(pack(engine.run(variant, 0, cut, None, [picture]), codec)).tensors
+        if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
+            raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the picture")
+        return [averaged(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
 
     return [np.concatenate(parts) for parts in zip(*map_in_threads(received, pictures), strict=True)]
 
