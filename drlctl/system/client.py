@@ -145,7 +145,14 @@ class Client:
         `deadline_s`: by default that of the running scenario, or else 2 s.  The other arguments and the errors are those of `infer`.
         """
         wanted = parse_decision(decision, self.manifest) if decision else None
-        submit = Submit(request_id=0, model=self.manifest.model, deadline_s=deadline_s or self._deadline_s, decision=wanted, fresh=True)
+        submit = Submit(
+            request_id=0,
+            model=self.manifest.model,
+            deadline_s=deadline_s or self._deadline_s,
+            decision=wanted,
+            fresh=True,
+            version=self.manifest.version,
+        )
         gaps_s = (random.expovariate(rate_per_s) for _ in range(count))
         return self._session.repeat(submit, to_input(data, self.manifest, index=index, ink=ink).tensors, gaps_s)
 

@@ -97,6 +97,7 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         report = client._session.status()
         client.manifest = before  # as if the device had restarted since the client connected
         assert client.infer(INPUTS[:1], deadline_s=30.0).outcome.status == "bad_input"
+        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["bad_input"]
     difference = f"has version {before.version} of net, expected {after.version}; copy"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
     with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):
