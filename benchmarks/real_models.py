@@ -12,7 +12,6 @@ import argparse
 import itertools
 import json
 import os
-import pickle
 import shutil
 import subprocess
 import sys
@@ -260,9 +259,9 @@ def intercepted(path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np
 
 def makers_answers(pipeline: Pipeline, path: str, files: list[Path], folder: Path) -> list[list[Found]]:
     """The maker's answer to each file.  They are stored in the folder, with some examples for `models add`."""
-    stored = folder / "answers.pickle"
+    stored = folder / "answers.json"
     if stored.exists():
-        return pickle.loads(stored.read_bytes())
+        return [[Found(*fields) for fields in answer] for answer in json.loads(stored.read_text())]
     requests = [pipeline.tensors(file) for file in files] if pipeline.tensors else []
 
     def record(inputs: dict[str, np.ndarray], outputs: dict[str, np.ndarray]) -> Any:
@@ -279,7 +278,7 @@ def makers_answers(pipeline: Pipeline, path: str, files: list[Path], folder: Pat
     else:
         for file in files[:NUM_EXAMPLES]:
             shutil.copy(file, folder / "examples")
-    stored.write_bytes(pickle.dumps(answers))
+    stored.write_text(json.dumps(answers, default=lambda array: array.tolist()))
     return answers
 
 
