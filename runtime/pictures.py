@@ -206,7 +206,8 @@ class Frame(NamedTuple):
 def _resize_like_opencv(image: Image.Image, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
     """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
 
-    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.  Floats change every eighth value.
+    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.
+    With floats, about one value in eight would differ from OpenCV's.
     """
     values = np.asarray(image)
 

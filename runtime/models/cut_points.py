@@ -121,7 +121,7 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[Candidate, ...]:
 
 
 def _inside_quantised_layers(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
-    """Floats that exist only on paper, because ONNX Runtime joins dequantisation, layer and quantisation to an operator on integers."""
+    """Float tensors that ONNX Runtime never computes, because it fuses dequantisation, layer and quantisation."""
     readers = Counter(name for node in graph.node for name in node.input)
     computed = {name for node in nodes for name in node.output}
     results = {node.input[0] for node in nodes if node.op_type == "QuantizeLinear" and readers[node.input[0]] == 1}

@@ -1,1 +1,1 @@
-"""A user's trained network: its files, preprocessing and outputs, and its comparison with what the nodes run."""
+"""A user's trained network: its files, its preprocessing, and the meaning of its outputs."""

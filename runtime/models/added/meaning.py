@@ -1,6 +1,6 @@
-"""What the outputs of a user's network mean.  An output stays a plain tensor unless a setting, the graph or a convention says more.
+"""Rules that read the outputs of a user's network as classes, labels or boxes.
 
-These are all assumptions:
+An output stays a plain tensor unless a setting, the graph or one of these assumptions applies:
 
     a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is a picture
     boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
@@ -30,8 +30,8 @@ _EMBEDDINGS = ("embed", "feature", "hidden", "pool")
 _SUM_TOLERANCE = 0.01
 
 
-class Sighting(NamedTuple):
-    """What is known of a network's outputs before their meaning is."""
+class TrialRun(NamedTuple):
+    """A network's outputs for one example, and the facts from which their meaning is found."""
 
     outputs: Mapping[str, np.ndarray]
     """For one example."""
@@ -43,7 +43,7 @@ class Sighting(NamedTuple):
     """Whether the data have labels."""
 
 
-def find_meaning(given: Source, published: Sequence[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     """The settings for the outputs by precedence, with those of the graph and the assumed ones, and how the outputs are read.
 
     `given`: the user's options.  Raises InvalidInput if the outputs cannot have this meaning.
@@ -64,7 +64,7 @@ def find_meaning(given: Source, published: Sequence[Source], seen: Sighting) -> 
     return sources, reading
 
 
-def _kind(given: Settings, known: Settings, seen: Sighting) -> Source:
+def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     """The kind of the answer; nothing if a source says it."""
     if given.boxes and not given.answer:
         return Source(OPTION, Settings(answer=BOXES))
@@ -96,7 +96,7 @@ def _kind(given: Settings, known: Settings, seen: Sighting) -> Source:
 # Classes and labels
 
 
-def _scores_name(known: Settings, seen: Sighting) -> str | None:
+def _scores_name(known: Settings, seen: TrialRun) -> str | None:
     """The output that is named, or else the only one that can have a score for each class."""
     names = [known.output] if known.output else list(seen.outputs)
     least = 1 if known.answer == LABELS else 2
@@ -109,7 +109,7 @@ def _is_row(tensor: np.ndarray, least: int) -> bool:
     return tensor.dtype.kind == "f" and tensor.size >= least and tensor.shape in {(tensor.size,), (1, tensor.size), (1, tensor.size, 1, 1)}
 
 
-def _with_scores(sources: list[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+def _with_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     known, _ = merge(sources)
     name = _scores_name(known, seen)
     if name is None:
@@ -134,7 +134,7 @@ def _with_scores(sources: list[Source], seen: Sighting) -> tuple[list[Source], R
 # Boxes
 
 
-def _with_boxes(sources: list[Source], seen: Sighting) -> tuple[list[Source], Reading]:
+def _with_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     if seen.size is None:
         raise InvalidModel("boxes need a network for pictures; give pictures as data, or --answer tensors")
     known, _ = merge(sources)
@@ -156,7 +156,7 @@ def _with_boxes(sources: list[Source], seen: Sighting) -> tuple[list[Source], Re
     return sources, reading
 
 
-def _layout_outputs(name: str, seen: Sighting) -> list[str]:
+def _layout_outputs(name: str, seen: TrialRun) -> list[str]:
     """Names of the outputs that a layout reads."""
     layout = LAYOUTS[name]
     found = [next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs]
@@ -165,7 +165,7 @@ def _layout_outputs(name: str, seen: Sighting) -> list[str]:
     return found or list(seen.outputs)[:1]
 
 
-def _named_layout(seen: Sighting) -> str | None:
+def _named_layout(seen: TrialRun) -> str | None:
     """The layout whose names the outputs have."""
     if seen.outputs.keys() == {"scores", "boxes"} and seen.last_operators.get("scores") == "Softmax":
         return "ssd"
@@ -174,7 +174,7 @@ def _named_layout(seen: Sighting) -> str | None:
     return "torchvision" if seen.outputs.keys() == {"boxes", "labels", "scores"} and seen.outputs["boxes"].ndim == 2 else None
 
 
-def _shaped_layout(seen: Sighting, size: Size) -> str | None:
+def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
     """The only layout with the shape of the only output.  [1, N, 5 + K] with a candidate for each cell may be decoded or not."""
     first, *others = seen.outputs.values()
     if others or first.ndim < 2:
@@ -197,12 +197,12 @@ def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
         raise InvalidConfig(f"a setting of the outputs is invalid: {exc}; `drlctl models add --help` has the choices") from exc
 
 
-def _index(name: str, seen: Sighting) -> int:
+def _index(name: str, seen: TrialRun) -> int:
     """Raises InvalidInput for an output that does not exist."""
     if name not in seen.outputs:
         raise InvalidInput(unknown_name("output", name, list(seen.outputs)))
     return list(seen.outputs).index(name)
 
 
-def _shapes(seen: Sighting) -> str:
+def _shapes(seen: TrialRun) -> str:
     return ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in seen.outputs.items())

@@ -36,7 +36,7 @@ from drlctl.runtime.models.added.inputs import (
     typical_inputs,
     with_channels,
 )
-from drlctl.runtime.models.added.meaning import GRAPH, Sighting, find_meaning
+from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import config_folder, published_settings
 from drlctl.runtime.models.added.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.custom_spec import SMALL_BATCH, hash_source
@@ -271,7 +271,7 @@ def _with_meaning(
     spec: ModelSpec, network: _Network, data: _Data, options: AddOptions, of_inputs: list[Source], example: list[np.ndarray]
 ) -> tuple[ModelSpec, list[Source]]:
     """The specification with its outputs and how they are read, and all settings by precedence."""
-    types, seen = _sight(spec, network, example)
+    types, seen = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
     in_file = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
     warnings: tuple[str, ...] = ()
@@ -290,8 +290,8 @@ def _with_meaning(
     return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
 
 
-def _sight(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], Sighting]:
-    """The types of the network's outputs, and what one run shows.  Of exits, only the last one counts."""
+def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], TrialRun]:
+    """The types of the network's outputs, and its trial run.  Of exits, only the last one counts."""
     inputs = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert(example)
     if network.model is None:
         outputs, last = in_pytorch(own_network(spec))(inputs), {}
@@ -309,10 +309,10 @@ def _sight(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tup
             raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
         outputs = dict([outputs.popitem()])
     size = (spec.input.shape[2], spec.input.shape[3]) if spec.pictures is not None else None
-    return types, Sighting(outputs, last, size, spec.has_labels)
+    return types, TrialRun(outputs, last, size, spec.has_labels)
 
 
-def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: Sighting, reading: Reading) -> list[Source]:
+def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
     """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names that they have.
 
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
