@@ -21,13 +21,21 @@ from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.agents.tuned import TUNED, fixed_costs
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import resolve
-from drlctl.experiments.evaluate import for_evaluation
-from drlctl.experiments.simulated import FIRST_SEED, SPLIT, Outcomes, SimulatedPolicy, SimulatedSummary, simulate, summarise_simulated
-from drlctl.experiments.simulated_table import write_simulated
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.studies.policies.simulated import (
+    FIRST_SEED,
+    SPLIT,
+    Outcomes,
+    SimulatedPolicy,
+    SimulatedSummary,
+    simulate,
+    summarise_simulated,
+)
+from drlctl.experiments.studies.policies.simulated_table import write_simulated
 from drlctl.runtime.progress import Progress
-from drlctl.workflows.policy_training import Training, train_seeds
-from drlctl.workflows.simulation import CLAIRVOYANT, SimulatedPart, simulate_part
+from drlctl.workflows.comparison.simulation import CLAIRVOYANT, SimulatedPart, simulate_part
 from drlctl.workflows.spread import Part
+from drlctl.workflows.training.policy_training import Training, train_seeds
 
 SCENARIOS = ("calm", "congested", "cellular", "grocery", "grocery-private")
 RULE = "queue-price-tuned"

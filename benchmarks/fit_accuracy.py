@@ -17,7 +17,7 @@ import sys
 import msgspec
 
 from benchmarks.in_process import JOB, JobResult, run_job, seeded_job
-from drlctl.experiments.stats import Estimate, seeds_interval
+from drlctl.experiments.results.stats import Estimate, seeds_interval
 from drlctl.runtime.messages import FitJob, LocalSpec
 
 SEEDS, SEARCH_SEEDS = (1, 2, 3, 4, 5), (101, 102)

@@ -21,7 +21,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
 from drlctl.agents.queue_factors import with_queue_factors
 from drlctl.envs.pairing import Pair, pair
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.stats import saving_interval
+from drlctl.experiments.results.stats import saving_interval
 from drlctl.runtime.profiling.tables.assemble import profile_from_tables
 from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.transport.link_rates import TraceRate

@@ -27,7 +27,7 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.supported import training_steps
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.messages import TauSpec
-from drlctl.workflows.profiling import ensure_pair
+from drlctl.workflows.profiles.profiling import ensure_pair
 
 NUM_EPISODES, FIRST_SEED, TRAINING_SEEDS = 96, 950_000, (0, 1, 2)
 

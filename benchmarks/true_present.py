@@ -25,9 +25,9 @@ from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpisodes
 from drlctl.envs.simulation.vectorised.telemetry import Telemetry
-from drlctl.experiments.evaluate import for_evaluation
-from drlctl.experiments.simulated import FIRST_SEED, simulate
-from drlctl.experiments.stats import saving_interval
+from drlctl.experiments.results.stats import saving_interval
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + 200)
 

@@ -12,7 +12,7 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.rollout import run_episode
+from drlctl.experiments.running.rollout import run_episode
 
 scenario, profile = resolve("cellular", None)
 print("energy weight  energy mJ  latency ms  accuracy")

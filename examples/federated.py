@@ -5,7 +5,7 @@ from pathlib import Path
 
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, TauSpec
-from drlctl.workflows.fitting import fit
+from drlctl.workflows.jobs.fitting import fit
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--rounds", type=int, default=20)

@@ -16,7 +16,7 @@ from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import cost
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.rollout import run_episode
+from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.messages import Decision, Observation
 
 AGENT = Path("runs/own-agent.zip")

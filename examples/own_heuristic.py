@@ -39,8 +39,8 @@ def compare_with_greedy() -> None:
     from drlctl.envs.make import resolve
     from drlctl.envs.objective import cost
     from drlctl.envs.simulation.event_driven.system import EventSystem
-    from drlctl.experiments.rollout import run_episode
-    from drlctl.experiments.stats import mean_interval
+    from drlctl.experiments.results.stats import mean_interval
+    from drlctl.experiments.running.rollout import run_episode
 
     scenario, profile = resolve("congested", None)
     cost_models = build_cost_model(profile, scenario), catalogued(scenario, profile)

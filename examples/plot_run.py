@@ -6,7 +6,7 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from drlctl.experiments.summary import load_summary
+from drlctl.experiments.studies.policies.summary import load_summary
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("run", type=Path, help="folder that `drlctl evaluate` or `drlctl demo` wrote")

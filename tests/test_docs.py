@@ -13,7 +13,7 @@ import typer.main
 
 from drlctl.cli import app
 from drlctl.envs.scenario import read_scenario
-from drlctl.experiments.replay.settings import Replay
+from drlctl.experiments.studies.replay.settings import Replay
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
 from drlctl.system.inference import LABEL

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from docs.generate.markdown import first_paragraph, page, table
 from drlctl.envs.objective import JOB_TERMS, TERMS, Objective, Quantities
-from drlctl.experiments.metrics import METRICS, Metric
+from drlctl.experiments.results.metrics import METRICS, Metric
 
 COST = """\
 The cost of a request is the sum of these terms. Each is a quantity times its weight, which the scenario's `[objective]` table sets.

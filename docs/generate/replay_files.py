@@ -9,10 +9,10 @@ import msgspec
 
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.experiments.replay.measures import MEASURES
-from drlctl.experiments.replay.outcome import grid, verdicts
-from drlctl.experiments.replay.play import play
-from drlctl.experiments.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
+from drlctl.experiments.studies.replay.measures import MEASURES
+from drlctl.experiments.studies.replay.outcome import grid, verdicts
+from drlctl.experiments.studies.replay.play import play
+from drlctl.experiments.studies.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\

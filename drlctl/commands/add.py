@@ -11,7 +11,7 @@ from drlctl.commands.modelling import MeanOption, StdOption, describe_answer, pa
 from drlctl.commands.options import JsonOption, WideOption, split_names
 
 if TYPE_CHECKING:
-    from drlctl.workflows.building import Built
+    from drlctl.workflows.modelling.building import Built
 
 
 def _setting(text: str, *names: str, **limits: float) -> Any:
@@ -93,8 +93,8 @@ def command(
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.models.added.settings import Settings
     from drlctl.runtime.models.variant_names import AddOptions
-    from drlctl.workflows.building import add_model
-    from drlctl.workflows.models import parse_inputs
+    from drlctl.workflows.modelling.building import add_model
+    from drlctl.workflows.modelling.models import parse_inputs
 
     first, further = parse_inputs(shape, dtype) if shape else (None, {})
     settings = Settings(
@@ -171,7 +171,7 @@ def _show(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
 def print_description(built: Built, wide: bool) -> None:
     """Print the inputs and outputs of a user's network, and its settings."""
     from drlctl.console.output import print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
 
     for side, types in (("input ", built.inputs), ("output", built.outputs)):
         for own in types:

@@ -32,7 +32,7 @@ def command(
     from drlctl.console.extras import require
     from drlctl.console.output import note, print_json
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.table import print_summary
+    from drlctl.experiments.studies.policies.table import print_summary
 
     chosen = load_scenario(scenario)
     require("train", "report")

@@ -20,7 +20,7 @@ from drlctl.commands.options import (
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 
 if TYPE_CHECKING:
-    from drlctl.experiments.simulated import SimulatedSummary
+    from drlctl.experiments.studies.policies.simulated import SimulatedSummary
 
 
 def command(
@@ -95,7 +95,7 @@ def command(
         if seeds:
             raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
         from drlctl.console.output import note, print_json
-        from drlctl.experiments.simulated_table import print_simulated, write_simulated
+        from drlctl.experiments.studies.policies.simulated_table import print_simulated, write_simulated
 
         summaries = _simulated(scenarios, model, profile, bundles, policy or [], reference, requests, episodes, ray)
         if name is not None:
@@ -111,12 +111,12 @@ def command(
     chosen, only = load_scenario(scenarios[0]), bundles[0] if bundles else None
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
-    from drlctl.experiments.table import print_summary
+    from drlctl.experiments.studies.policies.table import print_summary
     from drlctl.system.remote import find_nodes
-    from drlctl.workflows.evaluation import evaluate_live, remote_pair
-    from drlctl.workflows.own_policies import import_policies
-    from drlctl.workflows.policies import bundled_model
-    from drlctl.workflows.profiling import ensure_pair
+    from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair
+    from drlctl.workflows.comparison.own_policies import import_policies
+    from drlctl.workflows.comparison.policies import bundled_model
+    from drlctl.workflows.profiles.profiling import ensure_pair
 
     for line in left_out_notice(not_modelled(chosen)):
         note(line)
@@ -165,9 +165,9 @@ def _simulated(
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import InvalidInput
     from drlctl.system.profiles import find_pair
-    from drlctl.workflows.evaluation import with_evaluation
-    from drlctl.workflows.policies import bundled_model
-    from drlctl.workflows.simulation import evaluate_simulated
+    from drlctl.workflows.comparison.evaluation import with_evaluation
+    from drlctl.workflows.comparison.policies import bundled_model
+    from drlctl.workflows.comparison.simulation import evaluate_simulated
 
     if ray:
         require("ray")

@@ -11,7 +11,7 @@ from drlctl.commands.fit_options import refuse_between, refuse_without_effect
 from drlctl.commands.options import JsonOption, NameOption, OutOption, ScenarioArgument, StateOption, WideOption
 
 if TYPE_CHECKING:
-    from drlctl.experiments.fit_run import FitRun
+    from drlctl.experiments.studies.fit.run import FitRun
 
 
 def command(
@@ -108,10 +108,10 @@ def command(
     from drlctl.console.extras import installed
     from drlctl.console.output import ProgressLine, note
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.fit_variants import every_variant
+    from drlctl.experiments.studies.fit.variants import every_variant
     from drlctl.runtime.config import locate_named
-    from drlctl.workflows.fitting import fit, how_to_go_on, run_jobs
-    from drlctl.workflows.fitting import resume as go_on
+    from drlctl.workflows.jobs.fitting import fit, how_to_go_on, run_jobs
+    from drlctl.workflows.jobs.fitting import resume as go_on
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
     refuse_between(given)
@@ -164,8 +164,8 @@ def command(
         raise
     _show(run, as_json, wide)
     if run.folder and len(run.jobs) > 1 and installed("report"):
-        from drlctl.experiments.fit_page import write_fit_page
-        from drlctl.experiments.runs import RunFolder
+        from drlctl.experiments.results.runs import RunFolder
+        from drlctl.experiments.studies.fit.page import write_fit_page
 
         note(f"page: {write_fit_page(RunFolder(Path(run.folder)), run)}")
     if run.folder and not as_json:
@@ -174,7 +174,7 @@ def command(
 
 def _show(run: FitRun, as_json: bool, wide: bool) -> None:
     from drlctl.console.output import print_json
-    from drlctl.experiments.fit_run import print_run
+    from drlctl.experiments.studies.fit.run import print_run
 
     if as_json:
         print_json(run)

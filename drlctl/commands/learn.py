@@ -12,7 +12,7 @@ from drlctl.console.completion import complete_bundle
 
 if TYPE_CHECKING:
     from drlctl.serving.recorder import Recorded
-    from drlctl.workflows.learning import Learner
+    from drlctl.workflows.training.learning import Learner
 
 PERIOD_S = 2.0
 """Time between two looks at the recorded requests."""
@@ -54,8 +54,8 @@ def command(
     if keys is not None:
         os.environ["DRLCTL_KEYS"] = str(keys)  # training would else read this user's key, which a sandbox may hide
     require("train")
-    from drlctl.workflows.learning import Learner, Schedule
-    from drlctl.workflows.profiling import ensure_pair
+    from drlctl.workflows.profiles.profiling import ensure_pair
+    from drlctl.workflows.training.learning import Learner, Schedule
 
     learner = Learner(ensure_pair(chosen, trained.manifest.cost_model.model, profile), trained, learning, key, n_timesteps)
     recorded, schedule = read_recorded(learning, requests), Schedule(requests, every)
@@ -82,7 +82,7 @@ def command(
 def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
     """Make one update, and print its result."""
     from drlctl.console.output import ProgressLine, print_line, print_text
-    from drlctl.workflows.refit import mean_rate_per_s
+    from drlctl.workflows.profiles.refit import mean_rate_per_s
 
     with ProgressLine() as progress:
         fitted, candidate = learner.update(recorded, progress)

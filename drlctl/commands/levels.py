@@ -40,8 +40,8 @@ def command(
     from drlctl.console.extras import installed, require
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.level_table import claim_lines, level_grid, level_legend
-    from drlctl.experiments.terminal import print_grid, print_lines
+    from drlctl.experiments.output.terminal import print_grid, print_lines
+    from drlctl.experiments.studies.levels.table import claim_lines, level_grid, level_legend
 
     chosen = load_scenario(scenario)
     given = {"source": data or None, "num_clients": clients}
@@ -49,7 +49,7 @@ def command(
     chosen = with_fit(chosen, {key: value for key, value in changes.items() if value is not None}, edges=1)
     require("train")
     from drlctl.runtime.training.export import with_fitting_network
-    from drlctl.workflows.levels import open_folder, run_levels
+    from drlctl.workflows.studies.levels import open_folder, run_levels
 
     with ProgressLine() as progress:
         run = run_levels(
@@ -66,7 +66,7 @@ def command(
         print_grid(level_grid(run.levels), wide=wide)
         print_lines(["", *level_legend(), "", *claim_lines(run.findings), "", *run.notes])
     if installed("report"):
-        from drlctl.experiments.level_page import write_level_page
+        from drlctl.experiments.studies.levels.page import write_level_page
 
         note(f"page: {write_level_page(open_folder(run), run.levels, run.findings, run.info, run.emulated, run.notes)}")
     note(f"run: {run.folder}")

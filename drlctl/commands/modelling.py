@@ -10,7 +10,7 @@ from drlctl.commands.options import JsonOption, WideOption, split_names
 from drlctl.console.completion import complete_model
 
 if TYPE_CHECKING:
-    from drlctl.workflows.building import Built, VariantReport
+    from drlctl.workflows.modelling.building import Built, VariantReport
 
 TargetArgument = Annotated[
     str,
@@ -77,8 +77,8 @@ def build_command(
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.errors import InvalidConfig
     from drlctl.runtime.models.variant_names import BuildOptions
-    from drlctl.workflows.building import build_model
-    from drlctl.workflows.models import parse_inputs
+    from drlctl.workflows.modelling.building import build_model
+    from drlctl.workflows.modelling.models import parse_inputs
 
     first, further = parse_inputs(shape, "uint8") if shape else (None, {})
     if further:
@@ -143,7 +143,7 @@ def exits_command(
     """
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.models.variant_names import BuildOptions
-    from drlctl.workflows.building import build_model
+    from drlctl.workflows.modelling.building import build_model
 
     options = BuildOptions(name=name, epochs=epochs or 0, variants=split_names(variants), flip=flip, num_exits=at)
     with ProgressLine() as progress:
@@ -171,7 +171,7 @@ def compress_command(
     The output compares all variants of the model.
     """
     from drlctl.console.output import ProgressLine, print_json
-    from drlctl.workflows.building import compress_model
+    from drlctl.workflows.modelling.building import compress_model
 
     with ProgressLine() as progress:
         before, after = compress_model(model, variant, flops, name, progress)
@@ -197,7 +197,7 @@ def print_heading(built: Built) -> None:
 
 def print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
     """Print a table of the variants.  `quality`: the title of their share of right answers."""
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
     from drlctl.runtime.artifacts.reading import CLASS
 
     scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
@@ -227,7 +227,7 @@ def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...
 
 def _print_stages(built: Built, wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
 
     print_text()
     print_text("ms of each stage")
@@ -238,8 +238,8 @@ def _print_stages(built: Built, wide: bool) -> None:
 
 def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.metrics import saving_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.results.metrics import saving_text
 
     print_text(f"variant {variant}")
     sure = report.confidence

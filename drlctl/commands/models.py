@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from drlctl.runtime.inference.difficulty import DifficultyCard
     from drlctl.runtime.messages import TensorSpec
     from drlctl.runtime.models.zoo import ModelSpec
-    from drlctl.workflows.models import Cut, Entry
+    from drlctl.workflows.modelling.models import Cut, Entry
 
 ADDED_FOLDER = "added as a folder"
 
@@ -37,8 +37,8 @@ app.command("exits")(modelling.exits_command)
 def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     """List the models of the zoo and your own."""
     from drlctl.console.output import print_json
-    from drlctl.experiments.terminal import Grid, print_grid
-    from drlctl.workflows.models import list_models
+    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.workflows.modelling.models import list_models
 
     entries = list_models()
     if as_json:
@@ -72,7 +72,7 @@ def show_command(
     For each variant: the bytes at every cut, the time of every stage, and the accuracy at every exit.
     """
     from drlctl.console.output import print_json
-    from drlctl.workflows.models import show_model
+    from drlctl.workflows.modelling.models import show_model
 
     entry = show_model(name)
     if as_json:
@@ -107,8 +107,8 @@ def split_command(
     equal shape from different depths are exits; other outputs are one answer.
     """
     from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.terminal import Grid, print_grid
-    from drlctl.workflows.models import split_network
+    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.workflows.modelling.models import split_network
 
     split = split_network(target, shape, dtype, max_stages)
     if as_json:
@@ -157,7 +157,7 @@ def _inputs(entry: Entry) -> dict[str, TensorSpec]:
 
 def _show(entry: Entry, wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.workflows.building import report
+    from drlctl.workflows.modelling.building import report
 
     spec = entry.spec
     print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else ADDED_FOLDER})")
@@ -193,7 +193,7 @@ def _training(spec: ModelSpec) -> str:
 def print_difficulty(card: DifficultyCard, wide: bool) -> None:
     """Print how well the errors of each exit are predicted from the input, and whether the prediction is used."""
     from drlctl.console.output import print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
 
     print_text()
     print_text(f"prediction of errors from the input, fitted to {card.num_samples} validation pictures and evaluated on the test split:")
@@ -215,7 +215,7 @@ def print_difficulty(card: DifficultyCard, wide: bool) -> None:
 
 def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
     from drlctl.runtime.artifacts.reading import CLASS
 
     print_text()

@@ -12,7 +12,7 @@ from drlctl.commands.options import InsecureOption, JsonOption, ModelOption, Sce
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
     from drlctl.runtime.profiling.profile import Profile
-    from drlctl.workflows.privacy import Attacked
+    from drlctl.workflows.profiles.privacy import Attacked
 
 
 def command(
@@ -72,13 +72,13 @@ def command(
         )
     from drlctl.commands.models import print_difficulty
     from drlctl.console.output import ProgressLine, note, print_json, print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
     from drlctl.runtime.energy.rapl import energy_difference
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.profiles import profile_path
-    from drlctl.workflows.job_profiling import job_lines
-    from drlctl.workflows.models import show_model
-    from drlctl.workflows.profiling import profile_live, scenario_of
+    from drlctl.workflows.modelling.models import show_model
+    from drlctl.workflows.profiles.job_profiling import job_lines
+    from drlctl.workflows.profiles.profiling import profile_live, scenario_of
 
     with ProgressLine() as progress:
         chosen = scenario_of(chosen, model or chosen.model, progress)
@@ -125,7 +125,7 @@ def command(
 
 
 def _print_variants(profile: Profile, wide: bool) -> None:
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
 
     rows = []
     for name, variant in profile.variants.items():
@@ -143,10 +143,10 @@ def _of_running_nodes(
     from drlctl.agents.hardware import hardware_of
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.remote import find_nodes
-    from drlctl.workflows.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
+    from drlctl.workflows.profiles.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
 
     scenario, path = scenario_for_nodes(given, source, out)
     nodes = find_nodes(addresses, scenario, insecure=insecure)
@@ -190,7 +190,7 @@ def _of_running_nodes(
 def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a table."""
     from drlctl.console.output import note, print_json, print_text
-    from drlctl.experiments.terminal import Grid, print_grid
+    from drlctl.experiments.output.terminal import Grid, print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import profile_from_tables
     from drlctl.runtime.profiling.tables.config import load_tables
@@ -221,7 +221,7 @@ def _attack(model: str) -> Attacked:
     """Attack every cut of a model.  Raises MissingExtra."""
     from drlctl.console.output import ProgressLine
     from drlctl.runtime.models.build import ensure_model
-    from drlctl.workflows.privacy import attack_model
+    from drlctl.workflows.profiles.privacy import attack_model
 
     with ProgressLine() as progress:
         directory = ensure_model(model)

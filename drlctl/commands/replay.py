@@ -34,7 +34,7 @@ def command(
     rows.
     """
     from drlctl.console.output import ProgressLine, print_json, print_text
-    from drlctl.experiments.replay.settings import load_replay, shipped_replays
+    from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
 
     if not name:
         for shipped in shipped_replays():
@@ -43,10 +43,10 @@ def command(
         return
     folder = load_replay(name, tables)
     from drlctl.agents.heuristics import HEURISTICS
-    from drlctl.experiments.replay.outcome import grid, verdicts
-    from drlctl.experiments.replay.play import play
-    from drlctl.experiments.terminal import print_grid
-    from drlctl.workflows.own_policies import import_policies
+    from drlctl.experiments.output.terminal import print_grid
+    from drlctl.experiments.studies.replay.outcome import grid, verdicts
+    from drlctl.experiments.studies.replay.play import play
+    from drlctl.workflows.comparison.own_policies import import_policies
 
     factories = {**HEURISTICS, **import_policies(policy or ())}
     experiments = folder.replay.experiments

@@ -24,9 +24,9 @@ def command(
     import sys
 
     from drlctl.console.output import note, print_json
-    from drlctl.experiments.comparison import summarise_run
-    from drlctl.experiments.runs import open_run
-    from drlctl.experiments.table import print_summary
+    from drlctl.experiments.results.runs import open_run
+    from drlctl.experiments.studies.policies.comparison import summarise_run
+    from drlctl.experiments.studies.policies.table import print_summary
 
     folder = open_run(run)
     summary = summarise_run(folder)
@@ -35,6 +35,6 @@ def command(
     else:
         print_summary(summary, sys.stdout, wide=wide)
     if html:
-        from drlctl.experiments.report import write_report
+        from drlctl.experiments.studies.policies.report import write_report
 
         note(f"report: {write_report(folder)}")

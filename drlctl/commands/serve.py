@@ -72,7 +72,7 @@ def command(
     )
     make_policy = None
     if policy:
-        from drlctl.workflows.own_policies import served_policy
+        from drlctl.workflows.comparison.own_policies import served_policy
 
         make_policy = served_policy(policy)
     raise typer.Exit(Daemon(config, make_policy).run(print_line))

@@ -55,13 +55,13 @@ def command(
     from drlctl.commands.options import split_names
     from drlctl.console.extras import installed
     from drlctl.console.output import ProgressLine, note, print_json
-    from drlctl.experiments.technique_effects import lost_notice
-    from drlctl.experiments.technique_table import effect_grid, legend
-    from drlctl.experiments.terminal import print_grid, print_lines
+    from drlctl.experiments.output.terminal import print_grid, print_lines
+    from drlctl.experiments.studies.techniques.effects import lost_notice
+    from drlctl.experiments.studies.techniques.table import effect_grid, legend
     from drlctl.runtime.models.variant_names import BuildOptions
-    from drlctl.workflows.building import choose_model
-    from drlctl.workflows.profiling import scenario_of
-    from drlctl.workflows.techniques import show_techniques
+    from drlctl.workflows.modelling.building import choose_model
+    from drlctl.workflows.profiles.profiling import scenario_of
+    from drlctl.workflows.studies.techniques import show_techniques
 
     with ProgressLine() as progress:
         options = BuildOptions(variants=split_names(variants), epochs=epochs)
@@ -82,7 +82,7 @@ def command(
         print_grid(effect_grid(effects), wide=wide)
         print_lines(["", *legend(effects), *lost_notice(effects)])
     if installed("report"):
-        from drlctl.experiments.technique_page import write_technique_page
+        from drlctl.experiments.studies.techniques.page import write_technique_page
 
         note(f"page: {write_technique_page(folder, folder.load_scenario(), effects)}")
     note(f"run: {folder.path}")

@@ -20,7 +20,7 @@ from drlctl.commands.options import (
 )
 
 if TYPE_CHECKING:
-    from drlctl.workflows.policy_training import Trained
+    from drlctl.workflows.training.policy_training import Trained
 
 
 class AlgorithmName(StrEnum):
@@ -76,8 +76,8 @@ def command(
     from drlctl.agents.hardware import hardware_of
     from drlctl.agents.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import not_trained_on, training_notice
-    from drlctl.workflows.policy_training import Training, forget_checkpoints, free_folder, has_result, train_seeds
-    from drlctl.workflows.profiling import ensure_pair
+    from drlctl.workflows.profiles.profiling import ensure_pair
+    from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, has_result, train_seeds
 
     if resume and not has_result(out):
         raise typer.BadParameter(f"{out} has no training to continue; --out chooses the folder", param_hint="--resume")
@@ -124,9 +124,9 @@ def command(
 def _print_results(next_command: str, results: list[Trained]) -> None:
     """The costs, and the next command."""
     from drlctl.console.output import note, print_text
-    from drlctl.experiments.metrics import saving_text
-    from drlctl.experiments.terminal import print_grid
-    from drlctl.workflows.policy_training import seeds_table
+    from drlctl.experiments.output.terminal import print_grid
+    from drlctl.experiments.results.metrics import saving_text
+    from drlctl.workflows.training.policy_training import seeds_table
 
     best = min(results, key=lambda trained: trained.scores["learned"])
     if len(results) == 1:

@@ -54,10 +54,10 @@ def command(
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", "tune", *(["ray"] if ray else []))
     from drlctl.agents.queue_factors import with_queue_factors
-    from drlctl.experiments.terminal import print_grid
-    from drlctl.workflows.policy_training import Training
-    from drlctl.workflows.profiling import ensure_pair
-    from drlctl.workflows.tuning import open_study, trials_table, tune
+    from drlctl.experiments.output.terminal import print_grid
+    from drlctl.workflows.profiles.profiling import ensure_pair
+    from drlctl.workflows.training.policy_training import Training
+    from drlctl.workflows.training.tuning import open_study, trials_table, tune
 
     chosen, fitting = ensure_pair(chosen, model, profile)
     out.mkdir(parents=True, exist_ok=True)

@@ -59,8 +59,8 @@ def command(
     from drlctl.system.monitor import Watch, job_line, until_stopped
     from drlctl.system.profiles import find_pair
     from drlctl.system.state import check_unpublished, state_path
-    from drlctl.workflows.policies import learned_rule
-    from drlctl.workflows.profiling import scenario_of
+    from drlctl.workflows.comparison.policies import learned_rule
+    from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
     chosen, path, logs = load_scenario(scenario), state_path(state), (logs or log_dir()).absolute()

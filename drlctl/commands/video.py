@@ -48,11 +48,11 @@ def command(
     """
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.terminal import print_grid, print_lines
-    from drlctl.experiments.video.policy import Reprofiling
-    from drlctl.experiments.video.table import grid_of
+    from drlctl.experiments.output.terminal import print_grid, print_lines
+    from drlctl.experiments.studies.video.policy import Reprofiling
+    from drlctl.experiments.studies.video.table import grid_of
     from drlctl.runtime.errors import InvalidInput
-    from drlctl.workflows.video import run_video
+    from drlctl.workflows.studies.video import run_video
 
     try:
         policy = Reprofiling(target=target, cost=cost, window=window, calibration=calibration, num_kept=keep)

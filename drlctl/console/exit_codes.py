@@ -84,7 +84,7 @@ def report(exc: BaseException) -> int:
 
 
 def _print_error(text: str, code: int) -> int:
-    from drlctl.experiments.terminal import print_lines  # not needed for `--help`
+    from drlctl.experiments.output.terminal import print_lines  # not needed for `--help`
 
     print_lines(text.splitlines(), sys.stderr)
     return code

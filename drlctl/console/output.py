@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from drlctl.experiments.terminal import print_lines, wrapped
+from drlctl.experiments.output.terminal import print_lines, wrapped
 from drlctl.runtime.files import encode_json
 from drlctl.runtime.text import printable
 

@@ -18,22 +18,22 @@ from drlctl.agents.training import TrainResult, train
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import training_notice, training_steps
-from drlctl.experiments.comparison import Matchup
-from drlctl.experiments.evaluate import for_evaluation
-from drlctl.experiments.metrics import saving_text
-from drlctl.experiments.report import write_report
-from drlctl.experiments.runs import RunFolder, create_run
-from drlctl.experiments.summary import Summary
+from drlctl.experiments.results.metrics import saving_text
+from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.studies.policies.comparison import Matchup
+from drlctl.experiments.studies.policies.report import write_report
+from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.workflows.evaluation import run_rounds
-from drlctl.workflows.job_profiling import job_lines
-from drlctl.workflows.matchup import SPLIT, live_matchup
-from drlctl.workflows.policies import LEARNED, default_names
-from drlctl.workflows.profiling import profile_nodes, started_nodes
-from drlctl.workflows.training_progress import training_progress
+from drlctl.workflows.comparison.evaluation import run_rounds
+from drlctl.workflows.comparison.matchup import SPLIT, live_matchup
+from drlctl.workflows.comparison.policies import LEARNED, default_names
+from drlctl.workflows.profiles.job_profiling import job_lines
+from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
+from drlctl.workflows.training.progress import training_progress
 
 NUM_STEPS = 7
 QUICK_TIMESTEPS = 20_000

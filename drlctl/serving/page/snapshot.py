@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.experiments.placement import placement
+from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, Status
 from drlctl.serving.history import SPAN_S, STEP_S, Event, Point, Request, point_of
 from drlctl.serving.supervisor import Device, Supervisor

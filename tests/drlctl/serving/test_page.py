@@ -19,7 +19,7 @@ from drlctl.serving.node import NodeHealth
 from drlctl.serving.page.explanation import explain
 from drlctl.serving.page.routes import page_routes
 from drlctl.serving.supervisor import Supervisor
-from drlctl.workflows.own_policies import served_policy
+from drlctl.workflows.comparison.own_policies import served_policy
 from tests.drlctl.processes import page
 from tests.drlctl.serving.world import device_of, make_pair, supervised, true_model
 

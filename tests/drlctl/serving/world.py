@@ -13,7 +13,7 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.placement import placement
+from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import TIERS, Breakdown, Decided, DeviceReport, Ended, Message, NodeTelemetry, Observation, Outcome
 from drlctl.runtime.protocol.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig, Topology

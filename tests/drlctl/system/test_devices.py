@@ -13,7 +13,7 @@ from drlctl.agents.bundle import save_bundle
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.experiments.rollout import Episode, RemotePolicy, run_episode, run_side_by_side
+from drlctl.experiments.running.rollout import Episode, RemotePolicy, run_episode, run_side_by_side
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session

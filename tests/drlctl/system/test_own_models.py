@@ -34,7 +34,7 @@ from drlctl.system.client import Client
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
 from drlctl.system.remote import check_versions
 from drlctl.system.status import status_of
-from drlctl.workflows.building import add_model
+from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.bundles import make_cost_model
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.system.test_profiles import MINE

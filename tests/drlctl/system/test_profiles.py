@@ -14,7 +14,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.system import profiles
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
-from drlctl.workflows import profiling
+from drlctl.workflows.profiles import profiling
 from tests.envs.profiles import make_profile
 
 CONGESTED = load_scenario("congested")

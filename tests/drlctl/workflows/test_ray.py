@@ -12,8 +12,8 @@ import pytest
 from drlctl.agents.configs import PPOConfig
 from drlctl.agents.runfolder import CURVE_NAME, read_curve
 from drlctl.runtime.progress import Progress
-from drlctl.workflows.policy_training import Trained, Training, train_part
 from drlctl.workflows.spread import Part, spread
+from drlctl.workflows.training.policy_training import Trained, Training, train_part
 from tests.agents.scenarios import short_scenario
 from tests.envs.profiles import make_profile
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from drlctl.experiments.video.frames import load_frames
+from drlctl.experiments.studies.video.frames import load_frames
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds
 from drlctl.runtime.models.fingerprints import hash_data

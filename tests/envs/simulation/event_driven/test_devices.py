@@ -13,7 +13,7 @@ from drlctl.envs.simulation.choose import batch_sim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import event_driven_features
-from drlctl.experiments.rollout import run_episode
+from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Outcome
 

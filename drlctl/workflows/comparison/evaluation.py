@@ -1,0 +1,122 @@
+"""`drlctl evaluate` as a function: run every policy live, and write records, summary and report into a run folder."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+
+import msgspec
+
+from drlctl.agents.heuristics import HeuristicFactory
+from drlctl.console.extras import installed
+from drlctl.console.output import note
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.running.evaluate import EpisodeProgress, ShowEpisode, for_evaluation
+from drlctl.experiments.studies.policies.comparison import Matchup, compare
+from drlctl.experiments.studies.policies.standings import RoundPrinter
+from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.profiling.profile import Profile, save_profile
+from drlctl.runtime.progress import Progress
+from drlctl.system.profiles import find_pair
+from drlctl.system.remote import RemoteNodes, on_running_nodes
+from drlctl.workflows.comparison.matchup import live_matchup
+from drlctl.workflows.comparison.policies import LEARNED, default_names, reference_policy
+
+
+def evaluate_live(
+    scenario: Scenario,
+    profile: Profile,
+    *,
+    bundle: Path | None,
+    names: Sequence[str] = (),
+    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
+    reference: str | None = None,
+    seeds: Sequence[int] = (),
+    num_requests: int | None = None,
+    root: Path,
+    name: str | None = None,
+    nodes: RemoteNodes | None = None,
+    progress: Progress,
+) -> tuple[RunFolder, Summary]:
+    """Compare the policies `names` (default: `default_names`) and the bundle.  Other defaults are the scenario's.
+
+    `own`: heuristics of the user, by name; `reference`: see `reference_policy`; `nodes`: see `live_matchup`.
+    report.html and its figures need the extra `report`; without it the folder has none.
+
+    Raises what `live_matchup`, `create_run` and `compare` raise.
+    """
+    if profile.of_running_nodes and nodes is None:
+        raise InvalidProfile(
+            "the profile is of running nodes, and new ones here would have other speeds and links; add --address DEVICE or --simulated"
+        )
+    evaluated = for_evaluation(with_evaluation(scenario, seeds, num_requests))
+    against = reference_policy(names, reference, evaluated, bundle is not None)
+    with live_matchup(evaluated, profile, names or default_names(evaluated), bundle, own, nodes) as matchup:
+        learned = LEARNED if bundle is not None else None
+        folder = create_run(
+            root,
+            evaluated,
+            command=["drlctl", *sys.argv[1:]],
+            seeds=evaluated.evaluation.seeds,
+            learned=learned,
+            reference=against,
+            name=name,
+            nodes=nodes.notices if nodes is not None else (),
+        )
+        save_profile(profile, folder.profile)
+        summary = run_rounds(matchup, folder, progress)
+    if installed("report"):
+        from drlctl.experiments.studies.policies.report import write_report
+
+        progress("writing the report", 1.0)
+        write_report(folder)
+    return folder, summary
+
+
+def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
+    """`find_pair` for running nodes, without emulation.  Raises InvalidProfile unless the profile is of such nodes."""
+    found = find_pair(on_running_nodes(scenario), model, path) if path or scenario.profile else None
+    if found is None or not found.profile.of_running_nodes:
+        raise InvalidProfile(
+            f"scenario {scenario.name!r} has no profile of running nodes; run `drlctl profile` with an --address for each node, and"
+            " evaluate the scenario that it writes"
+        )
+    return Pair(on_running_nodes(found.scenario), found.profile)
+
+
+def run_rounds(matchup: Matchup, folder: RunFolder, progress: Progress) -> Summary:
+    """Run every policy on one seed, then on the next one, and print the standings after each round.  Raises what `compare` raises."""
+    info = folder.load_info()
+    num_rounds = len(info.seeds) // matchup.scenario.topology.num_devices
+    return compare(matchup, folder, episode_progress(progress), RoundPrinter(len(matchup.policies), num_rounds, info.learned, note))
+
+
+def with_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int | None) -> Scenario:
+    """The scenario evaluated on other seeds, or with another number of requests."""
+    evaluation = msgspec.structs.replace(
+        scenario.evaluation, seeds=tuple(seeds) or scenario.evaluation.seeds, num_requests=num_requests or scenario.evaluation.num_requests
+    )
+    return msgspec.structs.replace(scenario, evaluation=evaluation)
+
+
+AGAIN = ", repeated because of steal time"
+
+
+def episode_progress(line: Progress) -> ShowEpisode:
+    """The progress of an evaluation: first of the live episodes, then of the same ones in the simulator."""
+    last, system = -1, "live"
+
+    def show(state: EpisodeProgress) -> None:
+        nonlocal last, system
+        if state.episode < last:
+            system = "simulated"
+        last = state.episode
+        share = (state.episode + state.num_ended / max(state.num_requests, 1)) / state.num_episodes
+        line(f"{system}: {state.policy}, seed {state.seed}{AGAIN if state.repeated else ''}", share)
+
+    return show

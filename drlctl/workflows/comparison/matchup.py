@@ -1,0 +1,150 @@
+"""Set up an evaluation: heuristics in this process, a bundle in a daemon, live nodes and the simulator."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+
+from drlctl.agents.bundle import Bundle, load_bundle
+from drlctl.agents.hardware import hardware_of
+from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.policy import Policy
+from drlctl.agents.tuned import TUNED
+from drlctl.console.output import note
+from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.live.system import launch_live
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.simulation.supported import is_vectorised
+from drlctl.experiments.running.make_records import RecordSources, latency_forecast
+from drlctl.experiments.running.rollout import RemotePolicy
+from drlctl.experiments.studies.policies.comparison import Matchup
+from drlctl.experiments.studies.policies.simulated import simulate
+from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.serving.fallback import save_cost_model
+from drlctl.serving.served import served_bundle
+from drlctl.system.cluster import NODE_ENTRY
+from drlctl.system.remote import RemoteNodes
+from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
+
+CHOICE_SEEDS = range(600_000, 600_064)
+"""Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
+SPLIT = "test"
+"""The split with pictures on which neither the model nor the policy was trained."""
+
+
+@contextlib.contextmanager
+def live_matchup(
+    scenario: Scenario,
+    profile: Profile,
+    names: Sequence[str],
+    bundle_path: Path | None,
+    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
+    nodes: RemoteNodes | None = None,
+) -> Iterator[Matchup]:
+    """An evaluation on live nodes and in the simulator; the daemon of the bundle runs inside the `with` block.
+
+    `scenario` comes from `for_evaluation`; `names` are policies (drlctl/workflows/comparison/policies.py), to which the bundle is added.  Each
+    heuristic chooses among all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price
+    on the catalogue.
+    `own`: heuristics beside those of drlctl, by name.
+    `nodes`: use these, with the fallback that they have, and start none.  The bundle then decides in this process, like the heuristics.
+    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
+    table.  A bundle that was trained for another scenario is reported.
+    """
+    profile.check_runs_live()
+    names = [*names, *([LEARNED] if bundle_path is not None and LEARNED not in names else [])]
+    known = [*HEURISTICS, *own, *TUNED, *([LEARNED] if bundle_path is not None else [])]
+    heuristics = policies_without_rules(names, scenario, known) - {LEARNED}
+    bundle = load_bundle(bundle_path) if bundle_path is not None else None
+    all_decisions = build_cost_model(profile, scenario)
+    if bundle is not None:
+        bundle.check_built(load_manifest(ensure_model(scenario.model)))
+        bundle.check_decides(all_decisions)
+        other_hardware = bundle.manifest.provenance.hardware.differences(hardware_of(scenario, profile))
+        for line in (*bundle.other_origin(scenario.name, all_decisions), *other_hardware):
+            note(line)
+    learned = learned_rule(bundle, scenario) if bundle is not None else None
+    catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
+    simulated = make_policies(heuristics, own, scenario, profile, all_decisions, catalogue)
+    is_fast = scenario.job is None and is_vectorised(scenario)
+    best = _best_in_simulator(scenario, profile, simulated) if bundle is not None and is_fast else None
+    names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
+    with contextlib.ExitStack() as stack:
+        cost_model = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drlctl-"))) / "cost-model.json"
+        save_cost_model(catalogue, cost_model)
+        if bundle is not None:
+            simulated[LEARNED] = BundlePolicy(bundle)
+        live: dict[str, Policy | RemotePolicy] = dict(simulated)
+        if bundle_path is not None and nodes is None:
+            daemon = stack.enter_context(served_bundle(bundle_path))
+            live[LEARNED] = RemotePolicy(name=LEARNED, endpoint=str(daemon.ready["address"]))
+        fallback = QueuePrice(catalogue)
+        yield Matchup(
+            scenario=scenario,
+            policies=with_tau_rules(names, live, scenario, learned),
+            make_system=lambda: (
+                nodes.system(scenario, profile, SPLIT)
+                if nodes is not None
+                else launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
+            ),
+            simulated_policies=with_tau_rules(names, simulated, scenario, learned),
+            make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
+            fallback=fallback,
+            best_heuristic=best,
+            sources=record_sources(scenario, profile, all_decisions),
+        )
+
+
+def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy]) -> str | None:
+    """The heuristic that costs least in simulated episodes.  So the choice does not depend on the results of the evaluation."""
+    fallback = QueuePrice(build_cost_model(profile, scenario))
+    fast = [name for name, policy in heuristics.items() if hasattr(policy, "choose")]
+    return min(fast, key=lambda name: simulate(scenario, profile, heuristics[name], CHOICE_SEEDS, fallback).cost.mean(), default=None)
+
+
+def make_policies(
+    names: Collection[str],
+    own: Mapping[str, HeuristicFactory],
+    scenario: Scenario,
+    profile: Profile,
+    all_decisions: CostModel,
+    catalogue: CostModel,
+) -> dict[str, Policy]:
+    """Heuristics by name, without those that the scenario's limit for what may leave the device forbids.  `own`: those of the user."""
+    factories, policies = {**HEURISTICS, **own}, dict[str, Policy]()
+    for name in sorted(names):
+        try:
+            policies[name] = TUNED[name](scenario, profile, catalogue) if name in TUNED else factories[name](all_decisions, catalogue)
+        except InvalidDecision:
+            if scenario.workload.max_similarity >= 1:
+                raise
+            note(f"{name} does not take part, because its decisions exceed workload.max_similarity, {scenario.workload.max_similarity:g}")
+    return policies
+
+
+def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
+    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's catalogue."""
+    trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
+    return all_decisions.restrict(trained.pop() if len(trained) == 1 else build_catalogue(all_decisions).decisions)
+
+
+def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel) -> RecordSources:
+    """The sources of two fields in records: latency predicted by the cost model of all decisions, and replays in the simulator."""
+    directory = ensure_model(scenario.model)
+    return RecordSources(
+        exit_ends=load_manifest(directory).exit_ends,
+        num_examples=len(load_sample(directory, SPLIT).labels),
+        forecast=latency_forecast(all_decisions),
+        replayer=EventSystem(scenario, profile, split=SPLIT),
+    )

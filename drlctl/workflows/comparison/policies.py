@@ -1,0 +1,108 @@
+"""The policies of an evaluation by name.  Beside a training job a name can have a rule for tau, the local steps per round.
+
+greedy                decides the requests; the job keeps its first tau
+greedy, tau 5         the same, with 5 local steps per round
+greedy, adaptive tau  the same, with adaptive tau (Wang et al., JSAC 2019)
+learned               decides requests and tau
+learned, tau 5        decides requests only; the difference to `learned` is the value of its taus
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from drlctl.agents.bundle import Bundle, load_bundle
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.policy import Policy
+from drlctl.agents.tuned import TUNED
+from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.running.rollout import RemotePolicy, WithTau
+from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.messages import TauSpec
+
+LEARNED = "learned"
+"""Name of the bundle's policy."""
+ADAPTIVE = "adaptive tau"
+BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neurosurgeon", "queue-price-tuned", "random")
+"""The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
+Decider = TypeVar("Decider", Policy, RemotePolicy, Policy | RemotePolicy)
+
+
+def default_names(scenario: Scenario) -> tuple[str, ...]:
+    """The policies that are compared by default: BY_DEFAULT, or beside a training job greedy with every rule for tau."""
+    rules = tau_rules(scenario)
+    return tuple(f"greedy, {rule}" for rule in rules) if rules else BY_DEFAULT
+
+
+def default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
+    """The policies that are simulated by default: all that are fast, or beside a training job those of a live comparison."""
+    return default_names(scenario) if tau_rules(scenario) else tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
+
+
+def reference_policy(names: Sequence[str], chosen: str | None, scenario: Scenario, learned: bool) -> str | None:
+    """The policy with which the others are compared: `chosen`, else the first of `names` or greedy.
+
+    None if that is the learned policy, which is the default if it takes part.  Raises InvalidInput if `chosen` does not take part.
+    """
+    taking_part = [*(names or default_names(scenario)), *([LEARNED] if learned else [])]
+    if chosen is not None:
+        if chosen not in taking_part:
+            raise InvalidInput(unknown_name("reference", chosen, taking_part))
+        return None if chosen == LEARNED else chosen
+    if learned:
+        return None
+    return taking_part[0] if names or "greedy" not in taking_part else "greedy"
+
+
+def tau_rules(scenario: Scenario) -> dict[str, TauSpec]:
+    """Name -> rule for tau; empty for a scenario without a job."""
+    if scenario.job is None:
+        return {}
+    return {f"tau {tau}": fixed_tau(scenario.fit, tau) for tau in scenario.job.taus} | {ADAPTIVE: adaptive_tau(scenario.fit)}
+
+
+def policies_without_rules(names: Sequence[str], scenario: Scenario, known: Sequence[str]) -> set[str]:
+    """The policies in `names`, without their rules for tau.  Raises InvalidInput for an unknown policy or rule."""
+    rules = tau_rules(scenario)
+    for name in names:
+        policy, _, rule = name.partition(", ")
+        if policy not in known or (rule and rule not in rules):
+            rule_text = f"; each also followed by ', ' and one of: {', '.join(rules)}" if rules else ""
+            raise InvalidInput(unknown_name("policy", name, known) + rule_text)
+    return {name.partition(", ")[0] for name in names}
+
+
+def bundled_model(path: Path | None) -> str:
+    """The model that the bundle decides for; empty without a bundle.  Raises InvalidBundle."""
+    return load_bundle(path).manifest.cost_model.model if path is not None else ""
+
+
+def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
+    """The rule for tau beside this bundle, which decides tau and begins with that of its training; None if it decides no tau.
+
+    Raises InvalidBundle if its model or its taus are not those of the scenario.
+    """
+    bundle.check_model(scenario)
+    trained_job = bundle.manifest.cost_model.job
+    if trained_job is None or scenario.job is None:
+        return None
+    bundle.check_taus(scenario.job)
+    return decided_tau(scenario.fit, trained_job.tau)
+
+
+def with_tau_rules(
+    names: Sequence[str], deciders: Mapping[str, Decider], scenario: Scenario, learned: TauSpec | None = None
+) -> dict[str, Decider | WithTau]:
+    """The policies of these names, after `policies_without_rules` has checked them.  `learned`: the result of `learned_rule`."""
+    rules = tau_rules(scenario)
+    if learned is not None:
+        rules[LEARNED] = learned
+    policies = dict[str, Decider | WithTau]()
+    for name in names:
+        policy, _, rule = name.partition(", ")
+        tau = rules.get(rule or policy)
+        policies[name] = WithTau(name=name, policy=deciders[policy], tau=tau) if tau is not None else deciders[policy]
+    return policies

@@ -1,0 +1,82 @@
+"""Run training jobs on running nodes: one job, or the remaining jobs of a run."""
+
+from __future__ import annotations
+
+from drlctl.console.output import note
+from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
+from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
+from drlctl.runtime.node.launch import RunningNodes
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.training.role_assignment import assign_roles
+from drlctl.runtime.training.session import FitSession
+
+
+def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
+    """Let all nodes train for one step, so that the first job of a comparison does not pay for loading torch.  Raises as `run_job`."""
+    data = DataSpec(num_clients=num_clients, partition="iid")
+    job = FitJob(name="warm-up", architecture="hierarchical", data=data, rounds=1, edge_rounds=1, tau=TauSpec(tau=1))
+    run_job(nodes, job, lambda text, _: progress(text, 0.0))
+
+
+def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) -> None:
+    """Run the remaining jobs of a run.  If there are several, a job that is refused or fails is reported and left out.
+
+    Raises what `run_job` raises; InvalidInput and RoundFailed only if no job succeeds.
+    """
+    jobs = ledger.remaining
+    for index, job in enumerate(jobs):
+        try:
+            records = run_job(nodes, job, part_of(progress, index, len(jobs)))
+        except (InvalidInput, RoundFailed) as exc:
+            if not ledger.run.jobs and len(ledger.remaining) == 1:
+                raise
+            note(f"{job.name} is left out: {exc}")
+            ledger.leave_out(job, str(exc))
+        else:
+            ledger.add(job, records)
+
+
+def run_job(nodes: RunningNodes, job: FitJob, progress: Progress) -> tuple[RoundRecord, ...]:
+    """Run one job to its end, from its start or its saved state, and return the records of all rounds.
+
+    Raises InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
+    """
+    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended) as session:
+        progress(f"{job.name}: nodes load torch and data", 0.0)
+        try:
+            ready = session.start()
+            before = max(one.resumed_round for one in ready.values())
+            if before:
+                note(f"job {job.name!r} continues after round {before}")
+            report = session.run(lambda record, _: progress(round_line(job, record), record.round / job.rounds))
+        except (PeerLost, RoundFailed) as exc:
+            raise_if_node_ended(nodes, exc)
+            session.stop()
+            raise
+        except InvalidInput:
+            session.stop()  # frees the other nodes for the next job
+            raise
+        session.stop()
+    return report.records
+
+
+def raise_if_node_ended(nodes: RunningNodes, failure: DrlctlError) -> None:
+    """Raise SystemFailure with the last output of a node that has ended, if one has, because that is the cause of `failure`."""
+    try:
+        nodes.check()
+    except SystemFailure as ended:
+        raise SystemFailure(f"{ended}; so {failure}") from failure
+
+
+def part_of(progress: Progress, index: int, count: int) -> Progress:
+    """The progress of one of several jobs as a share of all jobs."""
+    return lambda text, share: progress(text, (index + share) / count)
+
+
+def round_line(job: FitJob, record: RoundRecord) -> str:
+    """A line of text about a round."""
+    accuracy = f", accuracy {record.accuracy:.1%}" if record.accuracy is not None else ""
+    missing = f", {len(record.missing)} missing" if record.missing else ""
+    air = ", modelled air" if record.air is not None else ""
+    return f"{job.name}: round {record.round} of {job.rounds}, tau {record.tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"

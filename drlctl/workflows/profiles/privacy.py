@@ -1,0 +1,107 @@
+"""`drlctl profile --privacy`: reconstruct the input from the tensors at each cut, as an attacker would."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import MissingExtra, UnknownModel
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.registry import find_spec
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress
+
+try:
+    from drlctl.runtime.models.measure import write_manifest
+    from drlctl.runtime.models.privacy import CutPrivacy, measure_privacy
+    from drlctl.runtime.models.reconstruction import AttackSpec
+    from drlctl.runtime.models.trained_network import examples_of
+except ModuleNotFoundError as exc:
+    raise MissingExtra(f"measuring privacy trains an attack network and needs {exc.name}: pip install 'drlctl[train]'") from exc
+
+log = logging.getLogger(__name__)
+
+NUM_SHOWN = 10
+"""Number of pictures in a row of the PNG."""
+Privacy = dict[str, tuple[CutPrivacy, ...]]
+"""Variant -> cuts."""
+
+
+class Attacked(msgspec.Struct, frozen=True, kw_only=True):
+    """Results of the attack on a model."""
+
+    unseen: np.ndarray
+    """The attacked pictures, uint8 [N, 1, C, H, W]."""
+    privacy: Privacy
+
+    def fill_in(self, profile: Profile) -> Profile:
+        """The profile with `reconstruction_nmse` of every variant."""
+        variants = {
+            name: msgspec.structs.replace(info, reconstruction_nmse=tuple(cut.nmse for cut in self.privacy[name]))
+            for name, info in profile.variants.items()
+        }
+        return msgspec.structs.replace(profile, variants=variants)
+
+    def store(self, directory: Path) -> None:
+        """Write `reconstruction_ssim` of every variant into the model's manifest, by which devices limit what leaves them."""
+        manifest = load_manifest(directory)
+        variants = {
+            name: msgspec.structs.replace(info, reconstruction_ssim=tuple(cut.ssim for cut in self.privacy[name]))
+            for name, info in manifest.variants.items()
+        }
+        write_manifest(msgspec.structs.replace(manifest, variants=variants), directory)
+
+    def rows(self) -> list[tuple[str, ...]]:
+        """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of training."""
+        return [
+            (
+                f"{variant} {cut.cut}",
+                f"{cut.leakage:.3f}",
+                f"{cut.nmse:.3f}",
+                f"{cut.ssim:.3f}",
+                cut.method or "itself",
+                f"{cut.attack_s:.1f}",
+            )
+            for variant, cuts in self.privacy.items()
+            for cut in cuts
+        ]
+
+    def save_pictures(self, profile_path: Path) -> list[Path]:
+        """Write one PNG per variant beside the profile.  Without matplotlib there are none, and a warning."""
+        try:
+            from drlctl.experiments.output.reconstructions import write_reconstructions
+        except MissingExtra as exc:
+            log.warning("%s", exc)
+            return []
+        paths, originals = [], self.unseen[:NUM_SHOWN, 0] / 255.0
+        for variant, cuts in self.privacy.items():
+            rows = [(f"cut {cut.cut}\nNMSE {cut.nmse:.2f}", cut.guesses[:NUM_SHOWN]) for cut in cuts[1:]]
+            paths.append(profile_path.with_name(f"{profile_path.stem}-reconstructed-{variant}.png"))
+            write_reconstructions(paths[-1].with_suffix(""), originals, rows)
+        return paths
+
+
+def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = None) -> Attacked:
+    """Attack every cut of every variant.  The attacker learns from the training split and attacks pictures of the test split.
+
+    Raises UnknownModel for a model that was not trained on pictures.
+    """
+    engine = Engine(directory)
+    manifest = engine.manifest
+    if not manifest.dataset:
+        raise UnknownModel(f"{manifest.model!r} was not trained on pictures, so there are none to reconstruct")
+    spec = spec or AttackSpec()
+    _, splits = examples_of(find_spec(manifest.model), spec.max_pictures)
+    own, unseen = splits["train"].array, splits["test"].array
+    privacy: Privacy = {}
+    for number, variant in enumerate(manifest.variants):
+
+        def report(text: str, share: float, done: int = number) -> None:
+            progress(text, (done + share) / len(manifest.variants))
+
+        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec=spec, progress=report)
+    return Attacked(unseen=unseen, privacy=privacy)

@@ -1,0 +1,133 @@
+"""`drlctl train` as functions: one training, as a part of work that can run anywhere, and the folders of several."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from drlctl.agents.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.runfolder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
+from drlctl.agents.training import train
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.supported import training_steps
+from drlctl.experiments.output.terminal import Grid
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress
+from drlctl.workflows.spread import Part, spread
+from drlctl.workflows.training.progress import training_progress
+
+
+class Training(msgspec.Struct, frozen=True, kw_only=True):
+    """The arguments of a training.  `drlctl.agents.training.train` explains them."""
+
+    scenario: Scenario
+    profile: Profile
+    algo: Algorithm = "ppo"
+    seed: int = 0
+    timesteps: int | None = None
+    num_envs: int | None = None
+    config: PPOConfig | DQNConfig | None = None
+    tensorboard: bool = False
+
+
+class Trained(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a training."""
+
+    seed: int
+    bundle: str
+    """Folder of the bundle."""
+    digest: str
+    scores: dict[str, float]
+    """Mean cost per request on the held-out episodes, by policy."""
+    seconds: float
+    gain_fraction: float
+    """See TrainResult."""
+    is_rule: bool
+    """See Bundle."""
+
+
+def train_part(part: Part, progress: Progress) -> Trained:
+    """Train in the part's folder, from its last checkpoint if there is one.  Raises what `train` raises."""
+    training, folder = part.argument, part.folder
+    assert isinstance(training, Training)
+    assert folder is not None, "a training needs a folder"
+    result = train(
+        training.scenario,
+        training.profile,
+        algo=training.algo,
+        seed=training.seed,
+        timesteps=training.timesteps,
+        num_envs=training.num_envs,
+        config=training.config,
+        out_dir=folder,
+        progress=training_progress(progress, training.timesteps or training_steps(training.scenario)),
+        resume=True,
+        tensorboard=training.tensorboard,
+    )
+    manifest = result.bundle.manifest
+    return Trained(
+        seed=training.seed,
+        bundle=str(folder / BUNDLE_NAME),
+        digest=manifest.digest,
+        scores=manifest.scores,
+        seconds=result.seconds,
+        gain_fraction=result.gain_fraction,
+        is_rule=result.bundle.is_rule,
+    )
+
+
+def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, progress: Progress) -> list[Trained]:
+    """Train once with each seed.  Several seeds get the folders seed-0, seed-1, ... in `out`.  Raises what `spread` raises."""
+    trainings = [msgspec.structs.replace(training, seed=seed) for seed in seeds]
+    parts = [Part(f"seed {one.seed}", one, out / f"seed-{one.seed}") for one in trainings]
+    if len(trainings) == 1:
+        parts = [Part("", trainings[0], out)]
+    results = []
+    for part, trained in spread(train_part, parts, ray=ray, progress=progress):
+        assert part.folder is not None
+        folder = RunFolder(part.folder)
+        if ray:
+            folder.save_bundle(folder.load_bundle())  # this signs it, for which the workers have no key
+        results.append(msgspec.structs.replace(trained, bundle=str(folder.bundle_path)))
+    return sorted(results, key=lambda trained: trained.seed)
+
+
+def seeds_table(results: Sequence[Trained]) -> Grid:
+    """A row for each seed, and the best one emphasised."""
+    costs = [trained.scores["learned"] for trained in results]
+    rows = [
+        (
+            f"{one.seed}",
+            f"{one.scores['learned']:.4f}",
+            f"{one.scores['queue-price']:.4f}",
+            f"{one.gain_fraction:.1%}",
+            f"{one.seconds:.0f}",
+            one.bundle,
+        )
+        for one in results
+    ]
+    header = ("seed", "learned", "queue price", "saved", "seconds", "bundle")
+    return Grid(header=header, rows=tuple(rows), emphasised=costs.index(min(costs)))
+
+
+def has_result(out: Path) -> bool:
+    """Whether the folder has the result of a training, of one seed or several."""
+    return any((folder / name).exists() for folder in (out, *out.glob("seed-*")) for name in (BUNDLE_NAME, RUN_NAME))
+
+
+def free_folder(out: Path) -> Path:
+    """The folder, or the first of FOLDER-2, FOLDER-3, ... if it has a result."""
+    number, folder = 1, out
+    while has_result(folder):
+        number += 1
+        folder = out.with_name(f"{out.name}-{number}")
+    return folder
+
+
+def forget_checkpoints(out: Path) -> None:
+    """Let trainings in this folder begin anew.  Their bundles stay until there are new ones."""
+    for name in (CHECKPOINT_NAME, TAUS_NAME):
+        for path in (out / name, *out.glob(f"seed-*/{name}")):
+            path.unlink(missing_ok=True)

@@ -1,0 +1,43 @@
+"""Pictures beside their reconstructions by an attacker at each cut."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, write_figure
+
+LABEL_INCHES = 0.75
+
+
+def write_reconstructions(stem: Path, originals: np.ndarray, rows: Sequence[tuple[str, np.ndarray]]) -> None:
+    """Write a figure of originals [N, C, H, W] and, below them, a labelled row of reconstructions for each cut; values in 0..1.
+
+    Files and errors as `write_figure`.
+    """
+    write_figure(stem, lambda: _grid([("original", originals), *rows], len(originals)))
+
+
+def _grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
+    side_inches = (COLUMN_INCHES - LABEL_INCHES) / num
+    figure = Figure(figsize=(COLUMN_INCHES, side_inches * len(rows)))
+    grid = figure.subplots(len(rows), num, squeeze=False)
+    for line, (label, pictures) in zip(grid, rows, strict=True):
+        for axes, picture in zip(line, pictures[:num], strict=True):
+            axes.imshow(_channels_last(picture), cmap="gray_r" if len(picture) == 1 else None, vmin=0, vmax=1)
+            axes.set(xticks=[], yticks=[])
+            axes.grid(visible=False)
+            axes.spines[:].set_visible(False)
+        line[0].set_ylabel(label, rotation=0, ha="right", va="center", fontsize=7)
+    return figure
+
+
+def _channels_last(picture: np.ndarray) -> np.ndarray:
+    """[C, H, W] as matplotlib takes it: [H, W] if grey, [H, W, 3] if coloured; of other pictures the first channel."""
+    if len(picture) == 3:
+        coloured: np.ndarray = picture.transpose(1, 2, 0)
+        return coloured
+    grey: np.ndarray = picture[0]
+    return grey

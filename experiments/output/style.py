@@ -1,0 +1,149 @@
+"""The style of all figures, and their files: PNG for screens, PDF and SVG for papers."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from drlctl.agents.runfolder import CurvePoint
+from drlctl.experiments.output.palette import DASHES, GRID, INK, OTHER_DASHES, PAPER, SOFT, policy_colour
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.transport.link_rates import RateConfig
+
+try:
+    from matplotlib import rc_context
+    from matplotlib.axes import Axes
+    from matplotlib.axis import Axis
+    from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator, NullFormatter
+except ImportError as exc:
+    raise MissingExtra("plots need matplotlib, which is not installed: pip install 'drlctl[report]'") from exc
+
+__all__ = ["COLUMN_INCHES", "Axes", "Figure", "PlotData", "colour", "dash", "emphasise", "legend_below", "plain_log", "write_figure"]
+
+COLUMN_INCHES = 3.5
+"""Width of every figure: one column of a two-column paper (IEEE)."""
+PNG_DOTS_PER_INCH = 300
+_METADATA: dict[str, dict[str, None]] = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
+"""Without dates, so that the same data gives the same bytes."""
+_SETTINGS: dict[Any, Any] = {
+    "figure.facecolor": PAPER,
+    "axes.facecolor": PAPER,
+    "savefig.facecolor": PAPER,
+    "text.color": INK,
+    "text.parse_math": False,  # a `$` in the name of a policy is a `$`
+    "axes.labelcolor": INK,
+    "axes.titlecolor": INK,
+    "axes.edgecolor": SOFT,
+    "axes.linewidth": 0.6,
+    "xtick.color": SOFT,
+    "ytick.color": SOFT,
+    "xtick.labelcolor": INK,
+    "ytick.labelcolor": INK,
+    "xtick.major.width": 0.6,
+    "ytick.major.width": 0.6,
+    "grid.color": GRID,
+    "grid.linewidth": 0.6,
+    "axes.grid": True,
+    "axes.axisbelow": True,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "font.size": 8,
+    "axes.titlesize": 8,
+    "axes.labelsize": 8,
+    "xtick.labelsize": 7,
+    "ytick.labelsize": 7,
+    "legend.fontsize": 7,
+    "legend.frameon": False,
+    "legend.handlelength": 1.4,
+    "legend.columnspacing": 1.2,
+    "hatch.linewidth": 0.7,
+    "figure.constrained_layout.use": True,
+    "pdf.fonttype": 42,  # whole TrueType fonts: some publishers refuse Type 3
+    "svg.hashsalt": "drlctl",
+}
+
+
+class PlotData(msgspec.Struct, frozen=True, kw_only=True):
+    """The data of a run's figures."""
+
+    summary: Summary
+    records: Sequence[Record]
+    curve: Sequence[CurvePoint] = ()
+    """Evaluations during the training of the learned policy, if it was trained in this run."""
+    scores: Mapping[str, float] = {}
+    """Policy -> mean cost on the simulated episodes of these evaluations."""
+    uplink: RateConfig | None = None
+    """The rate of the emulated uplink; None for a real one."""
+    profile: Profile | None = None
+    """That of the run, if it has one."""
+
+    @property
+    def policies(self) -> tuple[str, ...]:
+        """Cheapest first."""
+        return tuple(self.summary.policies)
+
+
+def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
+    """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.  Returns the PNG.
+
+    Returns nothing and writes no file if `draw` returns None.  Raises OSError.
+    """
+    with rc_context(_SETTINGS):
+        figure = draw()
+        if figure is None:
+            return b""
+        engine = figure.get_layout_engine()
+        if engine is not None:  # lay out once, not for every file again
+            engine.execute(figure)
+            figure.set_layout_engine("none")
+        files = {kind: _encode(figure, kind) for kind in _METADATA}
+    for kind, content in files.items():
+        write_atomically(stem.with_name(f"{stem.name}.{kind}"), content)
+    return files["png"]
+
+
+def colour(data: PlotData, policy: str) -> str:
+    """The policy's colour in every figure of a run."""
+    return policy_colour(policy, data.summary.policies, data.summary.learned)
+
+
+def dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
+    """The policy's line style, so that lines differ without colour too."""
+    return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
+
+
+def plain_log(axis: Axis) -> None:
+    """Label a logarithmic axis at 1, 2 and 5 times powers of ten, in ordinary figures."""
+    axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
+    axis.set_major_formatter(lambda value, _: f"{value:g}")
+    axis.set_minor_formatter(NullFormatter())
+
+
+def emphasise(axes: Axes, names: Sequence[str], data: PlotData) -> None:
+    """Set the learned policy's name on the y axis in bold; `names` label its ticks."""
+    for text, name in zip(axes.get_yticklabels(), names, strict=True):
+        text.set_fontweight("bold" if name == data.summary.learned else "normal")
+
+
+def legend_below(figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any) -> None:
+    """A legend below all axes, with as many columns as the figure's width allows."""
+    for num_columns in range(min(4, len(labels)), 0, -1):
+        legend = figure.legend(handles, labels, loc="outside lower center", ncols=num_columns, **options)
+        if num_columns == 1 or legend.get_window_extent().width <= figure.bbox.width:
+            return
+        legend.remove()
+
+
+def _encode(figure: Figure, kind: str) -> bytes:
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format=kind, dpi=PNG_DOTS_PER_INCH, metadata=_METADATA[kind])
+    return buffer.getvalue()

@@ -1,0 +1,247 @@
+"""The table of metrics: name, unit, definition and direction of every figure for a group of requests.
+
+The summaries, tables, reports and conclusions of `drlctl evaluate`, `report`, `demo` and `techniques` read `METRICS`.  To add a metric,
+add a row there and a field of the same name to `Figures`.
+
+Signs, in everything that is printed or drawn:
+
+- A difference is the new value minus the reference: -34%, +0.5 points.  The learned policy is new and a heuristic the reference; a
+  technique that is on is new and the same technique off the reference.
+- A saving is a positive number with the word "saves", in a sentence.  Where nothing is saved, the sentence has another word.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, get_args
+
+import msgspec
+import numpy as np
+
+from drlctl.envs.objective import used_memory_bytes
+from drlctl.experiments.results.records import Record
+
+Place = Literal["terminal", "report", "conclusions", "techniques"]
+"""Where a metric is shown: the table that `evaluate` prints, the one in report.html, the conclusions, the table of `techniques`."""
+EVERYWHERE: tuple[Place, ...] = get_args(Place)
+
+
+class Unit(msgspec.Struct, frozen=True, kw_only=True):
+    """How a number is written."""
+
+    symbol: str = ""
+    per_si: float = 1.0
+    """How many of this unit one SI unit is: 1000 for ms."""
+    decimals: int = 0
+    whole_from: float = math.inf
+    """Numbers from here on have no decimals."""
+
+    def write(self, value: float) -> str:
+        """The number of a value in SI units, with its sign if it is below 0."""
+        amount = value * self.per_si
+        decimals = 0 if amount == 0 or abs(amount) >= self.whole_from else self.decimals
+        return f"{amount:.{decimals}f}{'%' if self.symbol == '%' else ''}"
+
+
+COUNT, COST, LEAKAGE = Unit(), Unit(decimals=3), Unit(decimals=2)
+PERCENT = Unit(symbol="%", per_si=100, decimals=1)
+MS, US = Unit(symbol="ms", per_si=1e3, decimals=1, whole_from=10), Unit(symbol="us", per_si=1e6)
+MJ = Unit(symbol="mJ", per_si=1e3, decimals=1, whole_from=10)
+KB, MB = Unit(symbol="kB", per_si=1e-3, decimals=2, whole_from=10), Unit(symbol="MB", per_si=1e-6)
+
+
+class Figures(msgspec.Struct, frozen=True, kw_only=True):
+    """The metrics of a group of requests, in SI units; `METRICS` defines them.  None: not known."""
+
+    requests: int
+    failed: int
+    cost_mean: float
+    latency_p50_s: float
+    latency_p95_s: float
+    miss_fraction: float
+    accuracy: float | None
+    energy_joules_mean: float
+    uplink_bytes_mean: float
+    wan_bytes_mean: float
+    downlink_bytes_mean: float
+    leakage_mean: float
+    decision_p50_s: float | None
+    thinking_p50_s: float | None
+    fallbacks: int
+    handed_over_fraction: float
+
+
+class Metric(msgspec.Struct, frozen=True, kw_only=True):
+    """One metric."""
+
+    key: str
+    """The field of `Figures` or of a struct derived from it."""
+    column: str = ""
+    """Title of its column, without the unit."""
+    name: str = ""
+    """What sentences call it."""
+    unit: Unit = COUNT
+    compute: Callable[[Sequence[Record]], float | None]
+    """Its value over at least one record."""
+    better: Literal["less", "more", "neither"] = "less"
+    meaning: str = ""
+    """For the legend, if the title does not say it all."""
+    shown_in: tuple[Place, ...] = EVERYWHERE
+
+    @property
+    def title(self) -> str:
+        """Title of its column, with the unit."""
+        return f"{self.column} {self.unit.symbol}" if self.unit.symbol not in ("", "%") else self.column
+
+    def cell(self, figures: Figures) -> str:
+        """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
+        value = getattr(figures, self.key)
+        if value is None:
+            return ""
+        return f"{value}/{figures.requests}" if self.unit is COUNT else self.unit.write(value)
+
+    def phrase(self, value: float) -> str:
+        """A value in a sentence: `51 ms`."""
+        return self.unit.write(value) + (f" {self.unit.symbol}" if self.unit.symbol not in ("", "%") else "")
+
+
+def waited_s(record: Record) -> float:
+    """Latency, s.  A request without an answer counts with at least its deadline, so that an early refusal is not fast."""
+    return max(record.latency_s, record.deadline_s) if record.failed else record.latency_s
+
+
+def is_right(record: Record) -> bool:
+    """Whether there was an answer and it was right."""
+    return record.correct is True and not record.failed
+
+
+def simulator_error_percent(record: Record) -> float | None:
+    """Latency of the same decision in the simulator minus the live one, in percent of it; None unless both were answered."""
+    if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
+        return None
+    return 100 * (record.simulated_latency_s / record.latency_s - 1)
+
+
+def accuracy(records: Sequence[Record]) -> float | None:
+    """Right answers per request; a request without an answer counts as wrong.  None if the answers have no labels."""
+    answered = [record for record in records if not record.failed]
+    if answered and all(record.correct is None for record in answered):
+        return None
+    return _mean(is_right)(records)
+
+
+def _count(holds: Callable[[Record], bool]) -> Callable[[Sequence[Record]], int]:
+    return lambda records: sum(holds(record) for record in records)
+
+
+def _mean(value: Callable[[Record], float]) -> Callable[[Sequence[Record]], float]:
+    return lambda records: float(np.mean([value(record) for record in records]))
+
+
+def _percentile(value: Callable[[Record], float | None], percent: float) -> Callable[[Sequence[Record]], float | None]:
+    """Over the records whose value is known; None if there are none."""
+
+    def compute(records: Sequence[Record]) -> float | None:
+        known = [found for record in records if (found := value(record)) is not None]
+        return float(np.percentile(known, percent)) if known else None
+
+    return compute
+
+
+METRICS: tuple[Metric, ...] = (
+    Metric(key="requests", name="requests", compute=len, better="neither", shown_in=()),
+    Metric(
+        key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean(lambda record: record.cost), shown_in=("terminal", "report")
+    ),
+    Metric(
+        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_percentile(waited_s, 50),
+        meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",
+    ),
+    Metric(key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_percentile(waited_s, 95)),
+    Metric(
+        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_mean(lambda record: record.missed),
+        meaning="requests without an answer by their deadline: the failed ones, and those whose answer reached the client late",
+        shown_in=("terminal", "report", "conclusions"),
+    ),
+    Metric(
+        key="failed", column="failed", name="failed requests", compute=_count(lambda record: record.failed),
+        meaning="requests that never got an answer", shown_in=("terminal", "report", "techniques"),
+    ),
+    Metric(
+        key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=accuracy, better="more",
+        meaning="right answers per request; a request without an answer counts as wrong",
+    ),
+    Metric(
+        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_mean(lambda record: record.energy_joules),
+        meaning="of the device per request, MODELLED",
+    ),
+    Metric(
+        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_mean(lambda record: record.link_bytes[0]),
+        meaning="sent up per request, headers included",
+    ),
+    Metric(
+        key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_mean(lambda record: record.link_bytes[1]),
+        shown_in=("techniques",),
+    ),
+    Metric(
+        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_mean(lambda record: record.down_bytes[0]),
+        meaning="sent down to the device per request", shown_in=(),
+    ),
+    Metric(
+        key="memory_used_bytes", column="memory", name="memory", unit=MB, shown_in=("techniques",),
+        compute=lambda records: max(used_memory_bytes(record.memory_bytes, record.breakdown) for record in records),
+        meaning="peak resident sets of the tiers that computed, summed; the largest of all requests",
+    ),
+    Metric(
+        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_mean(lambda record: record.leakage),
+        meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
+        shown_in=("report", "techniques"),
+    ),
+    Metric(
+        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_mean(lambda record: record.reused != "no"),
+        better="neither", meaning="requests answered from a cache or by the frame filter", shown_in=("techniques",),
+    ),
+    Metric(
+        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_percentile(lambda record: record.decision_s, 50),
+        meaning="median time until the decision was there, as the device saw it", shown_in=("terminal", "report"),
+    ),
+    Metric(
+        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_percentile(lambda record: record.thinking_s, 50),
+        meaning="median time that the policy alone takes", shown_in=(),
+    ),
+    Metric(
+        key="fallbacks", column="fallbacks", name="fallbacks", compute=_count(lambda record: record.decided_by == "fallback"),
+        better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
+        shown_in=("terminal", "report"),
+    ),
+    Metric(
+        key="handed_over_fraction", name="handed over", unit=PERCENT, compute=_mean(lambda record: record.handed_over), better="neither",
+        meaning="requests that an edge handed to a neighbouring edge", shown_in=(),
+    ),
+    Metric(
+        key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),
+        compute=_percentile(lambda record: abs(error) if (error := simulator_error_percent(record)) is not None else None, 50),
+        meaning="median error of the simulated latency for the same decisions", shown_in=("techniques",),
+    ),
+)  # fmt: skip
+
+
+def measure(records: Sequence[Record], kind: type[Figures]) -> dict[str, Any]:
+    """Those metrics of at least one record that `kind` has fields for, by field."""
+    return {metric.key: metric.compute(records) for metric in METRICS if metric.key in kind.__struct_fields__}
+
+
+def metrics_in(place: Place) -> list[Metric]:
+    """The metrics shown there, in the order of their columns."""
+    return [metric for metric in METRICS if place in metric.shown_in]
+
+
+def metrics_legend(place: Place) -> list[tuple[str, str]]:
+    """(column, meaning) of the columns whose titles do not say it all."""
+    return [(metric.column, metric.meaning) for metric in metrics_in(place) if metric.meaning]
+
+
+def saving_text(saved_fraction: float, whole: str) -> str:
+    """`saves 12.0% of the time`, or `adds 3.0% to the time` if nothing is saved."""
+    return f"saves {saved_fraction:.1%} of {whole}" if saved_fraction >= 0 else f"adds {-saved_fraction:.1%} to {whole}"

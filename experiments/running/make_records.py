@@ -1,0 +1,128 @@
+"""Convert an episode to records: each outcome with its request, its cost and its predicted latency."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.objective import TRAINING_TERM, JobProgress, cost_terms, job_price
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import Requests, draw_requests
+from drlctl.experiments.results.records import Record, SystemKind
+from drlctl.experiments.running.placement import placement
+from drlctl.experiments.running.rollout import Choice, Episode
+from drlctl.experiments.running.sim_to_live import Replayer, computed_as_decided, replay_episode
+from drlctl.runtime.errors import InvalidDecision, SystemFailure
+from drlctl.runtime.messages import Decision, Observation, Outcome
+
+Forecast = Callable[[Observation, Decision], float | None]
+"""Predicted latency of a decision in an observed state, seconds; None for an unknown decision."""
+
+
+class RecordSources(msgspec.Struct, frozen=True, kw_only=True):
+    """Data for the columns that outcomes do not have.  A column without data stays empty."""
+
+    exit_ends: tuple[int, ...] | None = None
+    """Number of stages up to each exit of the model, for the tiers that a decision used."""
+    num_examples: int | None = None
+    """Number of pictures in the held-out split, for the picture of each request."""
+    forecast: Forecast | None = None
+    replayer: Replayer | None = None
+    """A simulator of the same scenario that replays live decisions."""
+
+
+class Annotator:
+    """Converts the episodes of one run to records."""
+
+    def __init__(self, run: str, scenario: Scenario, system: SystemKind, sources: RecordSources) -> None:
+        """`scenario` must come from `for_evaluation`, because its workload determines the arrivals."""
+        self._run = run
+        self._scenario = scenario
+        self._system = system
+        self._sources = sources
+
+    def records(self, episode: Episode) -> list[Record]:
+        """One record per outcome, in the order of request ids.  Raises SystemFailure for an outcome of an unknown request."""
+        requests = draw_requests(self._scenario.workload, episode.seed, self._sources.num_examples or 1)
+        replayer = self._sources.replayer
+        simulated = replay_episode(replayer, episode) if replayer is not None else {}
+        outcomes = sorted(episode.outcomes, key=lambda outcome: outcome.request_id)
+        return [self._record(episode, requests, outcome, simulated.get(outcome.request_id)) for outcome in outcomes]
+
+    def _record(self, episode: Episode, requests: Requests, outcome: Outcome, simulated: Outcome | None) -> Record:
+        if not 0 <= outcome.request_id < len(requests.arrival_s):
+            raise SystemFailure(f"got an outcome for request {outcome.request_id}, but the episode has {len(requests.arrival_s)} requests")
+        choice = episode.choices.get(outcome.request_id)
+        decision = outcome.decision if outcome.decision is not None else choice.decision if choice is not None else None
+        terms = cost_terms(self._scenario.objective, outcome)
+        if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
+            terms[TRAINING_TERM] = job_price(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
+        exit_ends = self._sources.exit_ends
+        return Record(
+            run=self._run,
+            scenario=self._scenario.name,
+            system=self._system,
+            policy=episode.policy,
+            seed=episode.seed,
+            request_id=outcome.request_id,
+            arrival_s=float(requests.arrival_s[outcome.request_id]),
+            example=int(requests.example[outcome.request_id]) if self._sources.num_examples else None,
+            status=outcome.status,
+            message=outcome.message,
+            decision=decision,
+            decision_label=decision.label() if decision is not None else "",
+            placement=placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
+            decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
+            decision_s=self._decision_s(outcome, choice),
+            thinking_s=choice.decision_s if choice is not None else None,
+            latency_s=outcome.latency_s,
+            deadline_s=outcome.deadline_s,
+            breakdown=outcome.breakdown,
+            predicted_latency_s=self._forecast(choice, decision) if computed_as_decided(outcome) else None,
+            simulated_latency_s=simulated.latency_s if simulated is not None and simulated.status == "ok" else None,
+            simulated_status=simulated.status if simulated is not None else None,
+            exit=outcome.exit,
+            prediction=outcome.prediction,
+            confidence=outcome.confidence,
+            correct=outcome.correct,
+            energy_joules=outcome.energy_joules,
+            link_bytes=outcome.link_bytes,
+            down_bytes=outcome.down_bytes,
+            leakage=outcome.leakage,
+            memory_bytes=outcome.memory_bytes,
+            cost=sum(terms.values()),
+            cost_terms=terms,
+            reused=outcome.reused,
+            reused_at=outcome.reused_at,
+            handed_over=outcome.handed_over,
+            handover_bytes=outcome.handover_bytes,
+            job=episode.job,
+        )
+
+    def _forecast(self, choice: Choice | None, decision: Decision | None) -> float | None:
+        """The prediction for the policy's choice; None if another decision was carried out, because the choice came too late."""
+        if choice is None or choice.decision != decision or self._sources.forecast is None:
+            return None
+        return self._sources.forecast(choice.observation, choice.decision)
+
+    def _decision_s(self, outcome: Outcome, choice: Choice | None) -> float | None:
+        if self._system == "simulated":
+            return choice.decision_s if choice is not None else None
+        return outcome.breakdown.decision_s if outcome.decision is not None else None
+
+
+def latency_forecast(cost_model: CostModel) -> Forecast:
+    """The predictions of the cost model, for its own decisions."""
+    predictor = Predictor(cost_model)
+
+    def forecast(observation: Observation, decision: Decision) -> float | None:
+        try:
+            index = cost_model.find(decision)
+        except InvalidDecision:
+            return None
+        return float(predictor.predict_one(observation).latency_s[index])
+
+    return forecast

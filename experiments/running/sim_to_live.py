@@ -1,0 +1,124 @@
+"""Simulator-to-live error: the difference between simulated and live results of the same requests.
+
+*Same decisions*: the simulator replays each live decision, and latencies are compared request by request.
+*Same policies*: each policy also decides in the simulator, on the same seeds, and mean costs and their order are compared.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+import msgspec
+import numpy as np
+
+from drlctl.experiments.results.metrics import simulator_error_percent
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.results.stats import rank_correlation
+from drlctl.experiments.running.rollout import Episode
+from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.messages import Decision, Outcome, TauSpec
+
+logger = logging.getLogger(__name__)
+
+
+class Replayer(Protocol):
+    """A simulator that replays given decisions."""
+
+    def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> Sequence[Outcome]:
+        """Outcomes of the episode `seed` with decision `decisions[i]` for request `i`; `tau`: the rule of the training job, if any."""
+
+
+class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
+    """Errors of the simulator, in percent of the live value."""
+
+    latency_median_abs_pct_error: float | None
+    """Over the requests of all policies that both answered with the same decisions; None if there are none."""
+    latency_median_pct_error: float | None
+    """The same, simulator minus live: above 0 the simulator is too slow."""
+    latency_median_abs_pct_error_by_policy: dict[str, float | None]
+    num_compared: int
+    """Requests answered by both."""
+    status_agreement: float | None
+    """Share of replayed requests that ended with the same status."""
+    cost_pct_error_by_policy: dict[str, float]
+    """Error of the mean cost when the policy decides in the simulator."""
+    cost_live: dict[str, float]
+    cost_simulated: dict[str, float]
+    rank_spearman: float | None
+    """Rank correlation of the policies' mean costs: 1 same order, -1 reversed."""
+    rank_kendall: float | None
+    same_winner: bool | None
+    """Whether the same policy is cheapest in both."""
+
+
+def replay_episode(replayer: Replayer, episode: Episode) -> dict[int, Outcome]:
+    """Replay the decisions of an episode in the simulator; returns outcomes by request id.
+
+    Empty, with a warning, if the simulator cannot replay them.
+    """
+    decisions = {outcome.request_id: outcome.decision for outcome in episode.outcomes if outcome.decision is not None}
+    try:
+        return {outcome.request_id: outcome for outcome in replayer.replay(episode.seed, decisions, episode.tau)}
+    except DrlctlError as exc:
+        logger.warning("%s, seed %d: not replayed in the simulator: %s", episode.policy, episode.seed, exc)
+        return {}
+
+
+def computed_as_decided(outcome: Outcome) -> bool:
+    """Whether no answer was reused and no work was offered to a neighbour edge."""
+    return outcome.reused == "no" and not outcome.handed_over and outcome.breakdown.handover_s == 0
+
+
+def sim_to_live(live: Sequence[Record], simulated: Sequence[Record]) -> SimToLive:
+    """Compare live records, which include replays, with the records of the same policies in the simulator."""
+    errors = {policy: _latency_errors(records) for policy, records in by_policy(live).items()}
+    everything = np.concatenate([*errors.values(), np.empty(0)])
+    replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
+    live_cost, simulated_cost = _paired_costs(live, simulated)
+    names = list(live_cost)
+    spearman, kendall = rank_correlation([live_cost[name] for name in names], [simulated_cost[name] for name in names]) or (None, None)
+    return SimToLive(
+        latency_median_abs_pct_error=_median(np.abs(everything)),
+        latency_median_pct_error=_median(everything),
+        latency_median_abs_pct_error_by_policy={policy: _median(np.abs(values)) for policy, values in errors.items()},
+        num_compared=len(everything),
+        status_agreement=float(np.mean(replayed)) if replayed else None,
+        cost_pct_error_by_policy={name: 100 * (simulated_cost[name] / live_cost[name] - 1) for name in names if live_cost[name] > 0},
+        cost_live=live_cost,
+        cost_simulated=simulated_cost,
+        rank_spearman=spearman,
+        rank_kendall=kendall,
+        same_winner=min(names, key=live_cost.__getitem__) == min(names, key=simulated_cost.__getitem__) if names else None,
+    )
+
+
+def by_policy(records: Sequence[Record]) -> dict[str, list[Record]]:
+    """Records grouped by policy, policies in the order they first appear."""
+    groups: dict[str, list[Record]] = {}
+    for record in records:
+        groups.setdefault(record.policy, []).append(record)
+    return groups
+
+
+def _latency_errors(records: Sequence[Record]) -> np.ndarray:
+    """Simulated minus live latency in percent of live, float64 [requests answered by both]."""
+    return np.array([error for record in records if (error := simulator_error_percent(record)) is not None], dtype=np.float64)
+
+
+def _paired_costs(live: Sequence[Record], simulated: Sequence[Record]) -> tuple[dict[str, float], dict[str, float]]:
+    """Mean cost per policy, live and simulated, over the requests that both have."""
+    live_cost: dict[str, float] = {}
+    simulated_cost: dict[str, float] = {}
+    groups = by_policy(simulated)
+    for policy, records in by_policy(live).items():
+        there = {record.key: record.cost for record in groups.get(policy, ())}
+        shared = [(record.cost, there[record.key]) for record in records if record.key in there]
+        if shared:
+            live_cost[policy], simulated_cost[policy] = (float(mean) for mean in np.mean(shared, axis=0))
+    return live_cost, simulated_cost
+
+
+def _median(values: np.ndarray) -> float | None:
+    return float(np.median(values)) if len(values) else None

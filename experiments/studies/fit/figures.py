@@ -1,0 +1,59 @@
+"""Figures of training jobs: rounds that do not wait for the slowest client, and over-the-air aggregation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from drlctl.experiments.output.palette import INK, OTHER_POLICIES, SOFT
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
+from drlctl.experiments.studies.fit.summary import FitSummary
+from drlctl.runtime.messages import AirSpec, RoundRecord
+from drlctl.runtime.training.over_the_air import fade, upload_cost
+
+LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
+CLIENTS = (2, 4, 8, 16, 32, 64)
+NUM_DRAWS = 200
+"""Fading channels over which the modelled duration of ordinary uploads is averaged."""
+
+
+def accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:
+    """Test accuracy over the time after the first round, which includes starting, a line for each job."""
+    figure = Figure(figsize=(COLUMN_INCHES, 2.6))
+    axes = figure.subplots()
+    for (name, records), (colour, dash) in zip(jobs.items(), LINES, strict=False):
+        shown = [(record.at_s - records[0].at_s, 100 * record.accuracy) for record in records if record.accuracy is not None]
+        axes.plot(*zip(*shown, strict=True), color=colour, linestyle=dash, linewidth=1.2, label=name)
+    axes.set(xlabel="time after the first round, s", ylabel="test accuracy, %")
+    legend_below(figure, *axes.get_legend_handles_labels())
+    return figure
+
+
+def over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
+    """Accuracy over the signal-to-noise ratio beside FedAvg's, and the MODELLED upload of a round over the number of clients."""
+    figure = Figure(figsize=(COLUMN_INCHES, 2.4))
+    left, right = figure.subplots(1, 2)
+    shown = sorted((one.snr_db, 100 * one.accuracy) for one in jobs if one.snr_db is not None and one.accuracy is not None)
+    left.plot(*zip(*shown, strict=True), color=INK, marker="o", markersize=3, linewidth=1.2)
+    if federated.accuracy is not None:
+        left.axhline(100 * federated.accuracy, color=SOFT, linestyle="--", linewidth=1.2)
+    left.set(xlabel="signal to noise, dB", ylabel="test accuracy, %", title="accuracy")
+    highest = max(jobs, key=lambda one: one.snr_db or 0.0)
+    assert highest.air is not None
+    air_s, ordinary_s = zip(*(upload_times(count, highest.air.num_values, highest.snr_db or 0.0) for count in CLIENTS), strict=True)
+    lines = [right.plot(CLIENTS, air_s, color=INK, linewidth=1.2)[0]]
+    lines += right.plot(CLIENTS, ordinary_s, color=SOFT, linestyle="--", linewidth=1.2)
+    right.set(xscale="log", yscale="log", xlabel="clients", ylabel="s per round", title=f"upload, {highest.snr_db:g} dB")
+    right.set_xticks(CLIENTS[::2], [str(count) for count in CLIENTS[::2]])
+    right.minorticks_off()
+    right.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
+    legend_below(figure, lines, ["over the air (modelled)", "FedAvg, ordinary uploads (time modelled)"])
+    return figure
+
+
+def upload_times(num_clients: int, num_values: int, snr_db: float) -> tuple[float, float]:
+    """MODELLED seconds of a round's uploads: over the air, and one after another on the same band.  Means over fading channels."""
+    spec, rng = AirSpec(snr_db=snr_db), np.random.default_rng(0)
+    costs = [upload_cost(spec, num_values, *fade(num_clients, rng)) for _ in range(NUM_DRAWS)]
+    return float(np.mean([cost.upload_s for cost in costs])), float(np.mean([cost.ordinary_s for cost in costs]))

@@ -1,0 +1,209 @@
+"""The KPIs of a training job, computed from the records of its rounds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+from drlctl.experiments.output.terminal import Grid
+from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
+
+NEAR_BEST = 0.99
+"""For a job without a target: the share of its best accuracy that counts as converged."""
+
+
+class Reached(msgspec.Struct, frozen=True, kw_only=True):
+    """The rounds, time, energy and bytes until an accuracy was reached."""
+
+    accuracy: float
+    rounds: int
+    seconds: float
+    joules: float
+    """Of all devices, modelled."""
+    uplink_bytes: int
+    """Up and down."""
+
+
+class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """KPIs of one job."""
+
+    name: str
+    architecture: str
+    aggregator: str
+    compressor: str
+    tau: str
+    """The rule and its values: `fixed 10`, `adaptive 1-37`."""
+    num_clients: int
+    rounds: int
+    seconds: float
+    accuracy: float | None
+    """On the test split after the last round."""
+    best_accuracy: float | None
+    loss: float
+    """Mean over clients in the last round."""
+    reached: Reached | None
+    """The target, or `NEAR_BEST` of the best accuracy; None if there were no evaluations, or the target was not reached."""
+    compute_s: float
+    transfer_s: float
+    waiting_s: float
+    """These three sum to the time from sending the weights to the last update, over all rounds.  Aggregation, unmasking and evaluations are
+    only in `seconds`."""
+    uplink_up_bytes: int
+    uplink_down_bytes: int
+    wan_up_bytes: int
+    wan_down_bytes: int
+    device_joules: float
+    """All devices, modelled."""
+    raw_bytes: int
+    """Raw training data that left its owner."""
+    transfer: str = ""
+    """Transfer learning: `2 frozen, distilled 0.5 at T 2`; empty without it."""
+    base_s: float = 0.0
+    """Time in which the server trained the base network, before the first round."""
+    secure_aggregation: bool = False
+    masking_bytes: int = 0
+    """Keys, shares and so on over one link, up and down, in addition to the masked updates."""
+    masking_s: float = 0.0
+    """Time of the exchange of shares and of unmasking, over all rounds."""
+    epsilon: float | None
+    stragglers: str = ""
+    """What rounds do about the slowest clients: `coded 1`; empty if they wait."""
+    air: AirCost | None = None
+    """Mean over the rounds of the MODELLED upload over the air."""
+    snr_db: float | None = None
+    """Of the modelled air."""
+    missing: int
+    """Answers that never arrived, over all rounds."""
+    refused: int
+    """Refused updates, over all rounds."""
+
+
+def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -> FitSummary:
+    """KPIs of at least one record."""
+    accuracies = [record.accuracy for record in records if record.accuracy is not None]
+    taus = sorted({record.tau for record in records})
+    costs = [record.masking for record in records if record.masking is not None]
+    return FitSummary(
+        name=name or job.name,
+        architecture=job.architecture,
+        aggregator=job.aggregator,
+        compressor=job.compressor,
+        tau=f"{job.tau.rule} {taus[0]}" + (f"-{taus[-1]}" if len(taus) > 1 else ""),
+        num_clients=job.data.num_clients,
+        rounds=records[-1].round,
+        seconds=records[-1].at_s,
+        accuracy=records[-1].accuracy,
+        best_accuracy=max(accuracies, default=None),
+        loss=records[-1].loss,
+        reached=_reached(job, records),
+        compute_s=math.fsum(record.compute_s for record in records),
+        transfer_s=math.fsum(record.transfer_s for record in records),
+        waiting_s=math.fsum(record.waiting_s for record in records),
+        uplink_up_bytes=sum(record.up_bytes[0] for record in records),
+        uplink_down_bytes=sum(record.down_bytes[0] for record in records),
+        wan_up_bytes=sum(record.up_bytes[1] for record in records),
+        wan_down_bytes=sum(record.down_bytes[1] for record in records),
+        device_joules=math.fsum(record.device_joules for record in records),
+        raw_bytes=sum(record.raw_bytes for record in records),
+        transfer=_transfer(job.transfer) if job.transfer is not None else "",
+        base_s=math.fsum(record.base_s for record in records),
+        secure_aggregation=job.secure_aggregation,
+        masking_bytes=sum(cost.up_bytes + cost.down_bytes for cost in costs),
+        masking_s=math.fsum(cost.exchange_s + cost.reveal_s for cost in costs),
+        epsilon=records[-1].epsilon,
+        stragglers=f"{job.stragglers.rule} {job.stragglers.tolerated}" if job.stragglers is not None else "",
+        air=_mean_air([record.air for record in records if record.air is not None]),
+        snr_db=job.air.snr_db if job.air is not None else None,
+        missing=sum(len(record.missing) for record in records),
+        refused=sum(sum(record.refused.values()) for record in records),
+    )
+
+
+def _mean_air(costs: Sequence[AirCost]) -> AirCost | None:
+    if not costs:
+        return None
+    return AirCost(
+        upload_s=math.fsum(cost.upload_s for cost in costs) / len(costs),
+        ordinary_s=math.fsum(cost.ordinary_s for cost in costs) / len(costs),
+        num_values=costs[0].num_values,
+        num_silent=round(sum(cost.num_silent for cost in costs) / len(costs)),
+    )
+
+
+def _transfer(spec: TransferSpec) -> str:
+    layers = [f"{count} {kind}" for count, kind in ((spec.frozen, "frozen"), (spec.tuned, "tuned")) if count]
+    distil = [f"distilled {spec.distil.share:g} at T {spec.distil.temperature:g}"] if spec.distil is not None else []
+    return ", ".join([*layers, *distil])
+
+
+def _reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
+    accuracies = [record.accuracy for record in records if record.accuracy is not None]
+    if not accuracies:
+        return None
+    wanted = job.target_accuracy if job.target_accuracy is not None else NEAR_BEST * max(accuracies)
+    for count, record in enumerate(records, 1):
+        if record.accuracy is not None and record.accuracy >= wanted:
+            past = records[:count]
+            return Reached(
+                accuracy=wanted,
+                rounds=record.round,
+                seconds=record.at_s,
+                joules=math.fsum(one.device_joules for one in past),
+                uplink_bytes=sum(one.up_bytes[0] + one.down_bytes[0] for one in past),
+            )
+    return None
+
+
+HEADER = (
+    "job", "accuracy", "s to target", "seconds", "uplink up kB", "energy J", "rounds", "tau", "compute s", "transfer s", "waiting s",
+    "uplink down kB", "wan up kB", "kB to target", "raw kB", "epsilon", "missing",
+)  # fmt: skip
+
+
+def fit_grid(summaries: Sequence[FitSummary]) -> Grid:
+    """A row for each job."""
+    return Grid(header=HEADER, rows=tuple(_row(one) for one in summaries))
+
+
+def fit_legend() -> tuple[str, ...]:
+    """The definitions of the columns of `fit_grid`."""
+    return (
+        "tau: local steps per round",
+        "to target: until the target accuracy, or, for a job without one,"
+        f" until {NEAR_BEST:.0%} of its best accuracy; kB to target: up and down",
+        "seconds: from the start of the job to the last weights, joining included, and evaluations where rounds waited for them",
+        "compute, transfer: of the slowest client of each round; waiting: the rest of the time until the last update arrived",
+        "kB: bytes of frames, all clients and rounds together; raw: examples that left their owner",
+        "energy: all devices, MODELLED; missing: answers that never arrived",
+        "(modelled air): the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates",
+    )
+
+
+def _label(one: FitSummary) -> str:
+    if one.air is not None:
+        return f"{one.name} (modelled air)"
+    return f"{one.name} (secure)" if one.secure_aggregation and "secure" not in one.name else one.name
+
+
+def _row(one: FitSummary) -> tuple[str, ...]:
+    return (
+        _label(one),
+        f"{one.accuracy:.1%}" if one.accuracy is not None else "",
+        f"{one.reached.seconds:.1f}" if one.reached is not None else "never",
+        f"{one.seconds:.1f}",
+        f"{one.uplink_up_bytes / 1e3:.1f}",
+        f"{one.device_joules:.1f}",
+        str(one.rounds),
+        one.tau,
+        f"{one.compute_s:.1f}",
+        f"{one.transfer_s:.1f}",
+        f"{one.waiting_s:.1f}",
+        f"{one.uplink_down_bytes / 1e3:.1f}",
+        f"{one.wan_up_bytes / 1e3:.1f}",
+        f"{one.reached.uplink_bytes / 1e3:.0f}" if one.reached is not None else "",
+        f"{one.raw_bytes / 1e3:.1f}",
+        f"{one.epsilon:.2f}" if one.epsilon is not None else "",
+        str(one.missing),
+    )

@@ -1,0 +1,104 @@
+"""The cost of the policies by term, and the difference between the learned policy and the others."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.envs.objective import TERMS, TRAINING_TERM
+from drlctl.experiments.output import palette
+from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, PlotData, colour, emphasise, legend_below
+from drlctl.experiments.studies.policies.cost_terms import term_label
+
+WIDEST = 2.0
+"""Intervals of few seeds can be very long.  They end at this multiple of the largest cost, so that the rest stays visible."""
+
+
+def cost_by_policy(data: PlotData) -> Figure:
+    """Stacked mean cost by term, with the 95 % interval of the sum."""
+    names = data.policies
+    figure = Figure(figsize=(COLUMN_INCHES, 0.85 + 0.2 * len(names)))
+    axes = figure.subplots()
+    start = np.zeros(len(names))
+    for term in (*TERMS, TRAINING_TERM):
+        part = np.array([data.summary.policies[name].cost_terms.get(term, 0.0) for name in names])
+        if part.any():
+            gains = part < 0  # the value of a training job lowers the cost, and is drawn to the left of 0
+            left = np.where(gains, 0.0, start)
+            shade = palette.TERMS.get(term, palette.OTHER_TERM)
+            bars = axes.barh(range(len(names)), part, left=left, height=0.7, color=shade, label=term_label(term))
+            for bar in bars:
+                bar.set(edgecolor=palette.SOFT, linewidth=0.3)
+            start += np.where(gains, 0.0, part)
+    widest = WIDEST * max(abs(data.summary.policies[name].cost_mean) for name in names)
+    for place, name in enumerate(names):
+        policy = data.summary.policies[name]
+        low, high = np.clip(policy.cost_ci95, -widest, widest)
+        _interval(axes, policy.cost_mean, (low, high), place, palette.INK)
+        beside = (max(high, policy.cost_mean, start[place]), place)
+        axes.annotate(f"{policy.cost_mean:.2f}", beside, (3, 0), textcoords="offset points", va="center", fontsize=7)
+    _name_rows(axes, names, data)
+    axes.set_xlabel("mean cost per request, with 95 % interval")
+    axes.margins(x=0.12)
+    legend_below(figure, *axes.get_legend_handles_labels())
+    return figure
+
+
+def cost_differences(data: PlotData) -> Figure | None:
+    """The learned policy's cost minus each other policy's on the same requests, in percent of the other's."""
+    found = {name: policy.of_learned for name in data.policies if (policy := data.summary.policies[name]).of_learned is not None}
+    shown = {name: difference.relative for name, difference in found.items() if difference.relative is not None}
+    if not shown:
+        return None
+    figure = Figure(figsize=(COLUMN_INCHES, 0.65 + 0.2 * len(shown)))
+    axes = figure.subplots()
+    for place, (name, difference) in enumerate(shown.items()):
+        low, high = np.clip((100 * difference.low, 100 * difference.high), -100, 100 * WIDEST)
+        _interval(axes, 100 * difference.mean, (low, high), place, colour(data, name))
+    axes.axvline(0, color=palette.SOFT, linewidth=1)
+    _name_rows(axes, tuple(shown), data)
+    axes.set_xlabel(f"cost of {data.summary.learned} minus cost of this policy, %")
+    return figure
+
+
+def cost_by_load(data: PlotData) -> Figure | None:
+    """The learned policy and the best heuristic at light, medium and heavy load, and their paired difference."""
+    rows, comparison = data.summary.by_load, data.summary.comparison
+    if not rows or comparison is None:
+        return None
+    figure = Figure(figsize=(COLUMN_INCHES, 3.0))
+    above, below = figure.subplots(2, 1, sharex=True, height_ratios=[1.5, 1])
+    places = np.arange(len(rows))
+    pairs = ((comparison.learned, [row.learned_cost for row in rows]), (comparison.best_heuristic, [row.heuristic_cost for row in rows]))
+    for shift, (name, costs) in zip((-0.19, 0.19), pairs, strict=True):
+        above.bar(places + shift, costs, 0.36, color=colour(data, name), label=name)
+    above.set_ylabel("mean cost\nper request")
+    above.legend(ncols=2, loc="upper left")
+    above.margins(y=0.25)
+    widest = WIDEST * max(max(costs) for _, costs in pairs)
+    for place, row in zip(places, rows, strict=True):
+        difference = row.difference.absolute
+        low, high = np.clip((difference.low, difference.high), -widest, widest)
+        spread = [[difference.mean - low], [high - difference.mean]]
+        below.errorbar([place], [difference.mean], yerr=spread, fmt="o", markersize=3.5, color=palette.INK, capsize=3, linewidth=1.2)
+    below.axhline(0, color=palette.SOFT, linewidth=1)
+    below.set_ylabel("difference,\n95 % interval")
+    below.set_xticks(places, [f"{row.load}\n{row.arrivals_low_per_s} to {row.arrivals_high_per_s}" for row in rows])
+    below.set_xlabel("load: requests that arrived in the last second")
+    for axes in (above, below):
+        axes.grid(axis="x", visible=False)
+    figure.align_ylabels()
+    return figure
+
+
+def _interval(axes: Axes, mean: float, interval: tuple[float, float], place: int, shade: str) -> None:
+    """A dot with its horizontal interval."""
+    spread = [[max(mean - interval[0], 0.0)], [max(interval[1] - mean, 0.0)]]
+    axes.errorbar([mean], [place], xerr=spread, fmt="o", markersize=3, color=shade, capsize=2.5, linewidth=1.2)
+
+
+def _name_rows(axes: Axes, names: tuple[str, ...], data: PlotData) -> None:
+    axes.set_yticks(range(len(names)), names)
+    axes.set_ylim(len(names) - 0.4, -0.6)
+    axes.grid(axis="y", visible=False)
+    axes.tick_params(axis="y", length=0)
+    emphasise(axes, names, data)

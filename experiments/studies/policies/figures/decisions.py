@@ -1,0 +1,103 @@
+"""The decisions of the policies: tiers, exits and variants, and cuts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from drlctl.experiments.output import palette
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, PlotData, colour, emphasise, legend_below
+from drlctl.experiments.running.placement import PLACEMENTS
+from drlctl.experiments.running.sim_to_live import by_policy
+from drlctl.experiments.studies.policies.summary import DecisionShare
+
+_HATCHES = ("", "/////", ".....", "xxxx")
+_PANELS_PER_ROW = 4
+_AREA = 130.0
+"""Of a circle that stands for all requests, square points."""
+
+
+def placements(data: PlotData) -> Figure | None:
+    """Share of requests by the tiers that computed: the colour is the first tier's, hatched in the last one's."""
+
+    def style(tiers: str) -> dict[str, Any]:
+        names = tiers.split("+")
+        first, last = (palette.PLACES.get(name, palette.PAPER) for name in (names[0], names[-1]))
+        return {"facecolor": first, "hatch": ("", "", "//////", "xxxxx")[len(names)], "edgecolor": last}
+
+    return share_bars(data, lambda share: share.placement, style, PLACEMENTS)
+
+
+def exits(data: PlotData) -> Figure | None:
+    """Share of requests by exit and variant of the model."""
+    kinds = {(share.exit, share.variant) for policy in data.summary.policies.values() for share in policy.decisions}
+    last = max((exit for exit, _ in kinds), default=0)
+    variants = sorted({variant for _, variant in kinds})
+    styles = {
+        _name(exit, variant): {
+            "facecolor": (shade := palette.EXITS[(last - exit) % len(palette.EXITS)]),
+            "edgecolor": palette.hatch_colour(shade),
+            "hatch": _HATCHES[variants.index(variant) % len(_HATCHES)],
+        }
+        for exit, variant in sorted(kinds)
+    }
+    return share_bars(data, lambda share: _name(share.exit, share.variant), styles.__getitem__, tuple(styles))
+
+
+def cuts(data: PlotData) -> Figure | None:
+    """One panel per policy: the share of requests at each pair of cuts (p, q) is the area of a circle."""
+    groups = {name: [record.decision for record in rows if record.decision is not None] for name, rows in by_policy(data.records).items()}
+    names = [name for name in data.policies if groups[name]]
+    if not names:
+        return None
+    end = max(decision.cuts[1] for name in names for decision in groups[name])
+    columns = min(_PANELS_PER_ROW, len(names))
+    rows = -(-len(names) // columns)
+    figure = Figure(figsize=(COLUMN_INCHES, 0.4 + 0.95 * rows))
+    panels = figure.subplots(rows, columns, sharex=True, sharey=True, squeeze=False).ravel()
+    for axes, name in zip(panels, names, strict=False):
+        counts = Counter(decision.cuts for decision in groups[name])
+        p, q = np.array(list(counts)).T
+        share = np.array(list(counts.values())) / len(groups[name])
+        axes.plot([0, end], [0, end], color=palette.GRID, linewidth=1, zorder=0)
+        axes.scatter(p, q, s=_AREA * share, color=colour(data, name), alpha=0.8, linewidths=0, clip_on=False)
+        axes.set_title(name, fontsize=7, fontweight="bold" if name == data.summary.learned else "normal")
+        axes.set(xlim=(-1, end + 1), ylim=(-1, end + 1), box_aspect=1)
+    for axes in panels[len(names) :]:
+        axes.set_axis_off()
+    figure.supxlabel("p: stages on the device", fontsize=8)
+    figure.supylabel("q: stages on device and edge", fontsize=8)
+    return figure
+
+
+def _name(exit: int, variant: str) -> str:
+    return f"exit {exit}, {variant}"
+
+
+def share_bars(
+    data: PlotData, key_of: Callable[[DecisionShare], str], style_of: Callable[[str], dict[str, Any]], order: Sequence[str]
+) -> Figure | None:
+    """A horizontal bar to 100 % for each policy, with a segment for each key that occurs, in `order`."""
+    decisions = {name: policy.decisions for name, policy in data.summary.policies.items() if policy.decisions}
+    if not decisions:
+        return None
+    figure = Figure(figsize=(COLUMN_INCHES, 1.0 + 0.2 * len(decisions)))
+    axes = figure.subplots()
+    start = np.zeros(len(decisions))
+    keys = {key_of(share) for shares in decisions.values() for share in shares}
+    for key in [*order, *sorted(keys - set(order))]:
+        part = np.array([100 * sum(share.fraction for share in shares if key_of(share) == key) for shares in decisions.values()])
+        if part.any():
+            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key or "unknown", **style_of(key))
+            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
+            start += part
+    axes.set_yticks(range(len(decisions)), decisions)
+    axes.set(xlim=(0, 100), ylim=(len(decisions) - 0.4, -0.6), xlabel="share of requests, %")
+    axes.grid(axis="y", visible=False)
+    axes.tick_params(axis="y", length=0)
+    emphasise(axes, tuple(decisions), data)
+    legend_below(figure, *axes.get_legend_handles_labels())
+    return figure

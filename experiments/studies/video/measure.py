@@ -1,0 +1,76 @@
+"""Accuracy and cost of settings on the same frames.
+
+The analysis of a frame serves all intervals, so measuring several intervals costs no more than measuring one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from drlctl.experiments.studies.video.agreement import f1, hold_last
+from drlctl.experiments.studies.video.knobs import GOLDEN, Setting, View
+
+CostName = Literal["energy", "bytes", "compute"]
+
+
+class Analysis(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer for one frame, and its cost."""
+
+    occupied: np.ndarray | None
+    """bool [rows, columns] of the whole grid; None if the request failed."""
+    energy_joules: float
+    """Energy of the device, modelled: preparing the picture, computing, radio."""
+    uplink_bytes: int
+    compute_s: float
+    """Preparing the picture and computing, all tiers together."""
+    latency_s: float
+
+
+AnalysesByView = Mapping[View, Sequence[Analysis]]
+"""The answers of each view for the same frames, in order."""
+
+
+class Cost(msgspec.Struct, frozen=True, kw_only=True):
+    """The cost of a report, mean per frame of the camera."""
+
+    energy_joules: float
+    uplink_bytes: float
+    compute_s: float
+
+    def by(self, name: CostName) -> float:
+        """The cost with that name."""
+        return {"energy": self.energy_joules, "bytes": self.uplink_bytes, "compute": self.compute_s}[name]
+
+
+class Measured(msgspec.Struct, frozen=True, kw_only=True):
+    """The accuracy and cost of a setting on some frames."""
+
+    setting: Setting
+    accuracy: float
+    """F1 against the golden setting on those frames."""
+    cost: Cost
+
+
+def cost_of(analyses: Sequence[Analysis], num_frames: int) -> Cost:
+    """The cost of these analyses per frame of the camera."""
+    return Cost(
+        energy_joules=sum(each.energy_joules for each in analyses) / num_frames,
+        uplink_bytes=sum(each.uplink_bytes for each in analyses) / num_frames,
+        compute_s=sum(each.compute_s for each in analyses) / num_frames,
+    )
+
+
+def measure(settings: Sequence[Setting], by_view: AnalysesByView, blank: np.ndarray) -> tuple[Measured, ...]:
+    """Accuracy and cost of each setting; `by_view` must include the golden one.  `blank` is the report before the first answer."""
+    reference = np.stack(hold_last([each.occupied for each in by_view[GOLDEN.view]], blank))
+    return tuple(_measure(setting, by_view[setting.view], reference, blank) for setting in settings)
+
+
+def _measure(setting: Setting, analyses: Sequence[Analysis], reference: np.ndarray, blank: np.ndarray) -> Measured:
+    answers = [each.occupied if index % setting.interval == 0 else None for index, each in enumerate(analyses)]
+    accuracy = f1(reference, np.stack(hold_last(answers, blank)))
+    return Measured(setting=setting, accuracy=accuracy, cost=cost_of(analyses[:: setting.interval], len(analyses)))

@@ -1,0 +1,104 @@
+"""Tests of policies that the command line names as `module:factory`."""
+
+from __future__ import annotations
+
+import sys
+from importlib.metadata import EntryPoint, EntryPoints
+from pathlib import Path
+
+import pytest
+
+from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.make import resolve
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.running.rollout import run_episode
+from drlctl.runtime.errors import InvalidDecision, InvalidInput
+from drlctl.runtime.messages import Decided
+from drlctl.serving.controller import Controller, prepare_policy
+from drlctl.workflows.comparison import own_policies
+from drlctl.workflows.comparison.own_policies import import_policies, served_policy
+from tests.envs.profiles import make_observation
+
+MODULE = """
+from drlctl.runtime.messages import Decision
+
+class Fixed:
+    name = "fixed"
+    cuts = (0, 7)
+    def __init__(self, decisions, catalogue): pass
+    def reset(self, seed): pass
+    def decide(self, observation):
+        return Decision(model=observation.model, variant="int8", cuts=self.cuts, exit=2)
+
+class Wrong(Fixed):
+    cuts = (0, 9)
+
+def nothing(decisions, catalogue): return None
+def broken(decisions): return None
+"""
+
+
+@pytest.fixture
+def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The module is in the current folder, which is not on the path."""
+    (tmp_path / "own_rules.py").write_text(MODULE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.delitem(sys.modules, "own_rules", raising=False)
+
+
+@pytest.mark.usefixtures("in_folder")
+def test_own_policies_are_checked() -> None:
+    """A valid policy decides every request; a wrong decision is an error that has the nearest valid one."""
+    scenario, profile = resolve("congested", None)
+    models = build_cost_model(profile, scenario), catalogued(scenario, profile)
+    system = EventSystem(scenario, profile, split="test")
+    made = import_policies(["own_rules:Fixed", "own_rules:Wrong, tau 5", "greedy"])
+    assert list(made) == ["own_rules:Fixed", "own_rules:Wrong"]
+    outcomes = run_episode(system, made["own_rules:Fixed"](*models), seed=1).outcomes
+    assert {outcome.decision.cuts for outcome in outcomes if outcome.decision is not None} == {(0, 7)}
+    with pytest.raises(InvalidDecision, match=r"the nearest one is int8 x2 d0-e7: variant='int8', cuts=\(0, 7\), exit=2"):
+        run_episode(system, made["own_rules:Wrong"](*models), seed=1)
+    for name, message in (("nothing", "must return a policy"), ("broken", "raised TypeError")):
+        factory = import_policies([f"own_rules:{name}"])[f"own_rules:{name}"]
+        with pytest.raises(InvalidInput, match=message):
+            factory(*models)
+
+
+@pytest.mark.usefixtures("in_folder")
+def test_a_served_policy_never_stops_the_controller(tmp_path: Path) -> None:
+    """A policy from a file decides, and greedy decides when it fails."""
+    scenario, profile = resolve("congested", None)
+    cost_model, observation = build_cost_model(profile, scenario), make_observation()
+    (tmp_path / "rules").mkdir()
+    (tmp_path / "rules" / "from_file.py").write_text(MODULE.replace("cuts = (0, 9)", "cuts = None"))
+    reasons = {}
+    for name in ("Fixed", "Wrong"):
+        policy = served_policy(f"rules/from_file.py:{name}")(cost_model)
+        answer = Controller(prepare_policy(policy, cost_model, max_age_s=9.0)).answer(observation)
+        assert isinstance(answer.message, Decided)
+        reasons[name] = answer.by
+    assert reasons == {"Fixed": "controller", "Wrong": "fallback"}
+    with pytest.raises(InvalidInput, match="unknown policy 'mine'"):
+        served_policy("mine")
+
+
+@pytest.mark.usefixtures("in_folder")
+def test_packages_name_their_policies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The entry points of installed packages are known by their names."""
+    point = EntryPoint("edge-rule", "own_rules:Fixed", own_policies.GROUP)
+    monkeypatch.setattr(own_policies, "entry_points", lambda **_: EntryPoints([point]))
+    monkeypatch.syspath_prepend(str(Path.cwd()))
+    assert own_policies.installed_policies() == ["edge-rule"]
+    scenario, profile = resolve("congested", None)
+    cost_model = build_cost_model(profile, scenario)
+    assert import_policies([])["edge-rule"](cost_model, cost_model).decide(make_observation()).cuts == (0, 7)
+
+
+@pytest.mark.usefixtures("in_folder")
+@pytest.mark.parametrize("name", ["own_rules:Absent", "absent_module:make", "own_rules:"])
+def test_a_wrong_name_is_refused(name: str) -> None:
+    """An error says which part of the name is wrong."""
+    with pytest.raises(InvalidInput, match=r"Absent|absent_module|package\.module:factory"):
+        import_policies([name])

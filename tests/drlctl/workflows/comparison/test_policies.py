@@ -1,0 +1,106 @@
+"""Tests of the names of policies and tau rules in evaluations."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.tuned import TUNED
+from drlctl.envs.cost.job_traits import JobTraits
+from drlctl.envs.job_config import decided_tau
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.running.rollout import RemotePolicy, WithTau
+from drlctl.runtime.errors import InvalidBundle, InvalidInput
+from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.workflows.comparison.policies import (
+    default_names,
+    learned_rule,
+    policies_without_rules,
+    reference_policy,
+    tau_rules,
+    with_tau_rules,
+)
+from drlctl.workflows.profiles.job_profiling import mean_transfer_s
+from tests.drlctl.bundles import make_bundle, make_cost_model
+
+BESIDE, ALONE = load_scenario("train-and-serve"), load_scenario("congested")
+KNOWN = [*HEURISTICS, "learned"]
+
+
+def test_greedy_runs_with_every_tau() -> None:
+    """With a training job, greedy runs with every fixed tau and with adaptive tau; without one, the usual policies run."""
+    assert BESIDE.job is not None
+    assert default_names(BESIDE) == (*(f"greedy, tau {tau}" for tau in BESIDE.job.taus), "greedy, adaptive tau")
+    assert set(default_names(ALONE)) < {*HEURISTICS, *TUNED}
+    assert tau_rules(ALONE) == {}
+
+
+def test_names_have_a_policy_and_a_tau_rule() -> None:
+    """A name consists of the policy for requests and a rule for tau."""
+    names = ("greedy, tau 5", "learned", "learned, tau 5", "edge-only")
+    assert policies_without_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
+    remote = RemotePolicy(name="any", endpoint="tcp://x:1")
+    policies = with_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), BESIDE)
+    assert policies["learned"] is remote
+    fixed = policies["learned, tau 5"]
+    assert isinstance(fixed, WithTau)
+    assert (fixed.policy, fixed.tau.rule, fixed.tau.tau) == (remote, "fixed", 5)
+
+
+def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() -> None:
+    """The learned policy's job starts with the tau from its training, unless the name has a rule."""
+    remote = RemotePolicy(name="any", endpoint="tcp://x:1")
+    deciders = dict.fromkeys(("greedy", "learned"), remote)
+    policies = with_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, BESIDE, learned=decided_tau(BESIDE.fit, 50))
+    learned, fixed = policies["learned"], policies["learned, tau 5"]
+    assert policies["greedy"] is remote
+    assert isinstance(learned, WithTau)
+    assert (learned.policy, learned.tau.rule, learned.tau.tau) == (remote, "decided", 50)
+    assert isinstance(fixed, WithTau)
+    assert (fixed.tau.rule, fixed.tau.tau) == ("fixed", 5)
+
+
+def test_a_bundle_sets_the_initial_tau() -> None:
+    """A bundle's initial tau applies if it was trained with a job, and other values of tau are refused."""
+    assert BESIDE.job is not None
+    traits = JobTraits(taus=BESIDE.job.taus, tau=50, step_s=0.1, up_bytes=1e5, initial_loss=2.3)
+    bundle = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), job=traits))
+    assert learned_rule(bundle, BESIDE) == decided_tau(BESIDE.fit, 50)
+    assert learned_rule(bundle, ALONE) is learned_rule(make_bundle(), BESIDE) is None
+    fewer = msgspec.structs.replace(BESIDE, job=msgspec.structs.replace(BESIDE.job, taus=(1, 20)))
+    with pytest.raises(InvalidBundle, match="this scenario needs tau among 1, 20"):
+        learned_rule(bundle, fewer)
+
+
+def test_a_bundle_of_another_model_is_refused() -> None:
+    """The error names both models and the command that trains the right bundle."""
+    other = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), model="rooms"))
+    with pytest.raises(InvalidBundle, match=r"for model 'rooms', the scenario uses model 'digits-cnn': .*`drlctl train congested`"):
+        learned_rule(other, ALONE)
+
+
+@pytest.mark.parametrize("name", ["guess", "greedy, tau 3", "guess, tau 5"])
+def test_unknown_names_are_refused(name: str) -> None:
+    """The error for an unknown name lists the known ones."""
+    with pytest.raises(InvalidInput, match=r"greedy.*adaptive tau"):
+        policies_without_rules([name], BESIDE, KNOWN)
+    with pytest.raises(InvalidInput, match="unknown policy"):
+        policies_without_rules(["greedy, tau 5"], msgspec.structs.replace(BESIDE, job=None), KNOWN)
+
+
+def test_a_transfer_takes_its_bytes_over_the_rate() -> None:
+    """On a link with a constant rate, a transfer takes its bytes divided by the rate."""
+    assert mean_transfer_s(ConstantRate(bytes_per_s=1e5), "up", 2e4) == pytest.approx(0.2)
+
+
+def test_the_reference_of_the_differences() -> None:
+    """It is the chosen policy, else none beside a learned one, else the first --policy, else greedy."""
+    assert reference_policy(("edgent", "greedy"), None, ALONE, learned=False) == "edgent"
+    assert reference_policy((), None, ALONE, learned=False) == "greedy"
+    assert reference_policy((), None, BESIDE, learned=False) == default_names(BESIDE)[0]
+    assert reference_policy(("edgent",), None, ALONE, learned=True) is None
+    assert reference_policy(("edgent",), "edgent", ALONE, learned=True) == "edgent"
+    assert reference_policy(("edgent",), "learned", ALONE, learned=True) is None
+    with pytest.raises(InvalidInput, match="unknown reference 'gredy'"):
+        reference_policy((), "gredy", ALONE, learned=False)

@@ -1,0 +1,183 @@
+"""Tests of `drlctl fit`."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import psutil
+import pytest
+
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.runs import JOBS_NAME, create_run
+from drlctl.experiments.studies.fit.run import FitLedger, FitRun
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidInput, PeerLost, SystemFailure
+from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord, TransferSpec
+from drlctl.runtime.node.launch import Process, RunningNodes
+from drlctl.workflows.jobs.fit_checks import check_jobs
+from drlctl.workflows.jobs.fitting import fit, how_to_go_on, resume
+from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import ENVIRONMENT, run_cli, until
+
+SCENARIO = """
+name = "bare"
+[fit]
+rounds = 2
+local = { learning_rate = 0.05 }
+tau = { tau = 2 }
+data = { num_clients = 1 }
+network = { arguments = { width = 0.25 } }
+"""
+
+
+@pytest.mark.slow
+def test_a_job_is_trained_and_kept(digits_model: Path, tmp_path: Path) -> None:
+    """`fit` trains a job, and prints and writes its results."""
+    scenario = tmp_path / "bare.toml"
+    scenario.write_text(SCENARIO)
+    ran = run_cli(
+        "fit", str(scenario), "--compressor", "qsgd8", "--out", str(tmp_path), "--name", "one", "--seed", "3", "--json", timeout_s=110
+    )
+    assert ran.returncode == 0, ran.stderr
+    (job,) = json.loads(ran.stdout)["jobs"]
+    assert (job["rounds"], job["num_clients"], job["compressor"], job["tau"]) == (2, 1, "qsgd8", "fixed 2")
+    assert 0 < job["uplink_up_bytes"] < job["uplink_down_bytes"]
+    assert job["seconds"] >= job["compute_s"] + job["transfer_s"] + job["waiting_s"] - 0.01  # plus joining and evaluation
+    assert json.loads((tmp_path / "one" / "summary.json").read_text())["jobs"] == [job]
+    assert len((tmp_path / "one" / "rounds.jsonl").read_text().splitlines()) == 2
+    (kept,) = json.loads((tmp_path / "one" / JOBS_NAME).read_text())
+    assert (kept["seed"], kept["data"]["seed"], kept["local"]["seed"]) == (3, 3, 3000)
+
+
+def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_path: Path) -> None:
+    """Invalid settings are refused before nodes start, and the error has the allowed values."""
+    for options, code, message in (
+        (("--architecture", "star"), 78, "Invalid enum value 'star'"),
+        (("--tau", "often"), 2, "tau is a number of local steps or 'adaptive'"),
+        (("--architecture", "gossip", "--base", "own"), 78, "'gossip' has no knowledge transfer"),
+        (("--secure", "--aggregator", "krum"), 78, "aggregator 'krum' compares single updates"),
+        (("--stragglers", "coded", "--clients", "4", "--tolerate", "4"), 78, "a round needs an answer; got 4 of 4"),
+        (("--stragglers", "coded", "--partition", "subject"), 78, "these data are private: they may not be copied"),
+        (("--tolerate", "2"), 2, "it has an effect only with --stragglers"),
+        (("--air", "10", "--aggregator", "median"), 78, "over the air the server gets only a sum"),
+        (("--freeze", "2"), 78, "a base needs transfer.checkpoint"),
+        (("--edges", "9"), 78, "got 9 edges and 8 clients"),
+        (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
+        (("--running", "--compare", "--name", "one"), 2, "leave out --compare, --name"),
+    ):
+        ran = run_here("fit", "calm", *options, cwd=tmp_path)
+        assert ran.returncode == code, (options, ran.stderr)
+        assert message in ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("job", "kind", "message"),
+    [
+        (FitJob(compressor="zip"), InvalidConfig, "unknown compressor 'zip'"),
+        (FitJob(aggregator="sum"), InvalidConfig, "unknown aggregator 'sum'"),
+        (FitJob(data=DataSpec(source="/nowhere")), InvalidDataset, "no data set '/nowhere'"),
+        (FitJob(data=DataSpec(source="sensors:/nowhere")), InvalidDataset, "cannot read the archive /nowhere"),
+        (FitJob(data=DataSpec(partition="subject")), InvalidConfig, "only phone-sensor archives"),
+        (FitJob(transfer=TransferSpec(checkpoint="/nowhere")), InvalidConfig, "no pretrained network at '/nowhere'"),
+    ],
+)
+def test_unknown_names_are_refused_before_nodes_start(job: FitJob, kind: type[DrlctlError], message: str) -> None:
+    """Unknown names and missing files are refused before nodes start."""
+    with pytest.raises(kind, match=message):
+        check_jobs((FitJob(), job))
+
+
+@pytest.mark.parametrize(
+    ("job", "message"),
+    [
+        (FitJob(architecture="split", cut=6), "cuts must increase and lie in 1..5, got \\[6\\]"),
+        (FitJob(data=DataSpec(root_fraction=0.2), transfer=TransferSpec(frozen=9)), "9 layers"),
+        (FitJob(architecture="split", cut=1, network=NetworkSpec(factory="nowhere:nothing")), "cannot import 'nowhere'"),
+    ],
+)
+def test_missing_stages_are_refused_before_nodes_start(job: FitJob, message: str) -> None:
+    """A single job whose stages do not exist in its network is refused before nodes start."""
+    with pytest.raises(InvalidConfig, match=f"job 'fit' cannot be trained with its network: .*{message}"):
+        check_jobs((job,))
+    check_jobs((FitJob(), job))
+
+
+def test_a_folder_that_is_no_run_is_not_resumed(tmp_path: Path) -> None:
+    """A folder without a run cannot be resumed."""
+    with pytest.raises(InvalidInput, match="is not a run folder"):
+        resume(tmp_path, lambda text, share: None, lambda run: None)
+
+
+def test_resuming_a_finished_run_prints_its_table(run_here: RunHere, tmp_path: Path) -> None:
+    """Resuming a finished run prints its table again and starts no nodes."""
+    folder = create_run(tmp_path, load_scenario("calm"), command=["drlctl"], seeds=[0], name="done")
+    jobs = (FitJob(name="one"), FitJob(name="other"))
+    (folder.path / JOBS_NAME).write_bytes(msgspec.json.encode(jobs))
+    record = RoundRecord(round=1, tau=10, at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0)
+    ledger = FitLedger(folder, jobs, ())
+    ledger.add(jobs[0], [record])
+    ledger.leave_out(jobs[1], "no such cut")
+    ran = run_here("fit", "--resume", str(folder.path), cwd=tmp_path)
+    assert ran.returncode == 0, ran.stderr
+    assert "left out: other: no such cut" in ran.stdout
+    assert "is finished" in ran.stderr
+    assert "starting nodes" not in ran.stderr
+
+
+def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
+    """An interrupted run prints the remaining jobs and how to resume it."""
+    unfinished: list[FitRun] = []
+
+    def interrupt(text: str, share: float) -> None:
+        raise KeyboardInterrupt
+
+    jobs = (FitJob(name="one"), FitJob(name="other"))
+    with pytest.raises(KeyboardInterrupt):
+        fit(load_scenario("calm"), jobs, root=tmp_path, run_name="early", progress=interrupt, on_unfinished=unfinished.append)
+    with pytest.raises(KeyboardInterrupt):
+        resume(tmp_path / "early", interrupt, unfinished.append)
+    assert unfinished == [FitRun(folder=str(tmp_path / "early"), emulated=unfinished[0].emulated, jobs=(), unplayed=("one", "other"))] * 2
+    assert "0 of 2 jobs are finished" in how_to_go_on(unfinished[0])
+    assert "one has no saved state yet" in how_to_go_on(unfinished[0])
+    assert "prints the table again" in how_to_go_on(msgspec.structs.replace(unfinished[0], unplayed=()))
+    (tmp_path / "early" / "nodes" / "one" / "cloud").mkdir(parents=True)
+    (tmp_path / "early" / "nodes" / "one" / "cloud" / "records.json").touch()
+    assert f"--resume {tmp_path / 'early'}` continues from there" in how_to_go_on(unfinished[0])
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Path) -> None:
+    """Ctrl-C ends a run and its nodes, with exit code 130."""
+    command = [sys.executable, "-m", "drlctl", "fit", "calm", "--compare", "--clients", "2", "--out", str(tmp_path), "--name", "cut"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT) as process:
+        assert process.stderr is not None
+        assert "starting nodes" in process.stderr.readline()
+        until(lambda: len(psutil.Process(process.pid).children()) > 0)
+        nodes = psutil.Process(process.pid).children()
+        process.send_signal(signal.SIGINT)
+        message = process.communicate(timeout=60.0)[1]
+    assert process.returncode == 130, message
+    assert f"`drlctl fit --resume {tmp_path / 'cut'}` starts it again" in message
+    assert not any(node.is_running() for node in nodes)
+
+
+def test_errors_have_the_output_of_an_ended_node() -> None:
+    """If a node ended, the error has its last output, in place of a timeout alone."""
+    dying = "import sys; print('{\"ready\": true}', flush=True); sys.exit('out of memory')"
+    killed = "import os; print('{\"ready\": true}', flush=True); os.kill(os.getpid(), 9)"
+    with RunningNodes() as nodes:
+        raise_if_node_ended(nodes, PeerLost("tcp://x did not answer"))
+        nodes.processes["cloud"] = process = Process([sys.executable, "-c", dying], name="cloud node")
+        until(lambda: not process.alive)
+        with pytest.raises(SystemFailure, match="cloud node ended with exit code 1: out of memory; so tcp://x did not answer"):
+            raise_if_node_ended(nodes, PeerLost("tcp://x did not answer"))
+        process.stop()
+        nodes.processes["cloud"] = process = Process([sys.executable, "-c", killed], name="cloud node")
+        until(lambda: not process.alive)
+        with pytest.raises(SystemFailure, match=r"cloud node ended by signal 9 \(Killed\); so"):
+            raise_if_node_ended(nodes, PeerLost("tcp://x did not answer"))

@@ -1,0 +1,185 @@
+"""Tests of training jobs on a live cloud, edge and device."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from drlctl.envs.job_config import JobConfig
+from drlctl.envs.live.training_job import LiveJob
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, SystemFailure
+from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, TauSpec
+from drlctl.runtime.node.launch import RunningNodes, launch_nodes
+from drlctl.runtime.profiling.profile import LinkProfile
+from drlctl.runtime.topology import Topology
+from drlctl.runtime.training.job_profile import job_digest
+from drlctl.runtime.training.role_assignment import assign_roles
+from drlctl.runtime.training.session import FitSession
+from drlctl.system.cluster import PublishedSystem
+from drlctl.system.monitor import Watch
+from drlctl.system.state import RunningState, own_start_s, write_state
+from drlctl.workflows.jobs.fitting import run_jobs
+from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
+from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
+
+JOB = FitJob(
+    name="one",
+    network=NetworkSpec(factory="drlctl.runtime.models.networks.compact:compact_mlp", arguments={"hidden_size": 16}),
+    data=DataSpec(num_clients=1),
+    rounds=10_000,
+    local=LocalSpec(batch_size=4),
+    tau=TauSpec(tau=1),
+)
+UPLINK = LinkProfile(rate_bytes_per_s=1e6, delay_s=0.01)
+
+
+@pytest.fixture(scope="module")
+def running(digits_model: Path) -> Iterator[RunningNodes]:
+    """A cloud, an edge and a device."""
+    with launch_nodes(Topology(), digits_model, preload=False) as running:
+        yield running
+
+
+@pytest.fixture
+def nodes(running: RunningNodes) -> RunningNodes:
+    """The running nodes.  Nodes that a test killed are restarted."""
+    for name in filter(running.has_ended, list(running.processes)):
+        running.restart(name)
+    return running
+
+
+def published(nodes: RunningNodes) -> RunningState:
+    """The state by which other commands find the nodes."""
+    return RunningState(
+        scenario="calm", model="digits-cnn", model_dirs=(), pid=os.getpid(), started_at_s=own_start_s(), addresses=nodes.addresses
+    )
+
+
+@pytest.mark.slow
+def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes) -> None:
+    """Profiling a job measures times and bytes of rounds, and evaluates the convergence model on held-out runs."""
+    calm = load_scenario("calm")
+    taus = JobConfig(taus=(1, 2), num_recordings=1, held_out_tau=3, record_s=2)
+    scenario = msgspec.structs.replace(calm, topology=Topology(), fit=JOB, job=taus)
+    phases: list[str] = []
+    measured = profile_job_live(scenario, nodes, UPLINK, lambda text, share: phases.append(text))
+    assert measured is not None
+    assert phases == [f"recording rounds with {taus} for 2 s" for taus in ("random taus", "random taus", "tau 3")]
+    assert measured.digest == job_digest(JOB)
+    assert 0 < measured.step_s < 1
+    assert 0 < 0.5 * measured.down_bytes < measured.up_bytes < 2 * measured.down_bytes  # both consist of the weights
+    assert [off.held_out for off in measured.errors] == [False, True, True]
+    assert all(off.num_rounds > 0 and off.mean_relative <= off.worst_relative for off in measured.errors)
+    assert measured.errors[-1].tau == 3
+    assert "tau 3 (held out)" in job_lines(measured)[-1]
+
+
+def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> None:
+    """Without a job in the scenario, nothing is profiled."""
+    assert profile_job_live(load_scenario("calm"), nodes, UPLINK, lambda text, share: None) is None
+
+
+def test_a_failed_job_is_reported_once(nodes: RunningNodes, capsys: pytest.CaptureFixture[str]) -> None:
+    """If a job fails, `up` prints the reason once and continues to serve."""
+    bad = msgspec.structs.replace(JOB, compressor="zip")
+    with LiveJob(bad, assign_roles(bad, nodes.upstreams, nodes.addresses)) as job:
+        watch = Watch(PublishedSystem(nodes, published(nodes), job))
+        watch()
+        with pytest.raises(SystemFailure):
+            job.begin(0)
+        watch()
+        watch()
+    assert capsys.readouterr().err.count("unknown compressor 'zip'") == 1
+
+
+@pytest.mark.slow
+def test_a_job_on_a_running_system_leaves_its_nodes_free(nodes: RunningNodes, tmp_path: Path) -> None:
+    """After an interrupted, refused or finished job, the nodes accept the next one."""
+    write_state(published(nodes), tmp_path / "running.json")
+
+    def interrupt(text: str, share: float) -> None:
+        if "round 1 " in text:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run_jobs(JOB, tmp_path / "running.json", interrupt)
+    with pytest.raises(InvalidInput, match="may not build the network 'nowhere:nothing'"):
+        run_jobs(msgspec.structs.replace(JOB, network=NetworkSpec(factory="nowhere:nothing")), tmp_path / "running.json", interrupt)
+    run = run_jobs(msgspec.structs.replace(JOB, rounds=2), tmp_path / "running.json", lambda text, share: None)
+    assert [(job.name, job.rounds) for job in run.jobs] == [("one", 2)]
+    with pytest.raises(InvalidConfig, match="one device, which is the only client"):
+        run_jobs(FitJob(secure_aggregation=True), tmp_path / "running.json", interrupt)
+
+
+@pytest.mark.slow
+def test_a_comparison_skips_refused_and_failed_jobs(nodes: RunningNodes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A comparison skips refused and failed jobs with the reason, and can be resumed after an interruption."""
+    _, bad, wild, last = jobs = [msgspec.structs.replace(JOB, name=name, rounds=1) for name in ("first", "bad", "wild", "last")]
+    jobs[1] = bad = msgspec.structs.replace(bad, compressor="zip")
+    jobs[2] = msgspec.structs.replace(wild, local=LocalSpec(learning_rate=1e38), max_failed_rounds=1, tau=TauSpec(tau=3))
+    folder = RunFolder(tmp_path)
+    warm_up(nodes, 1, lambda text, share: None)
+
+    def interrupt_the_last(text: str, share: float) -> None:
+        if text.startswith("last: nodes load"):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run_remaining(nodes, FitLedger(folder, jobs, ()), interrupt_the_last)
+    ledger = FitLedger(folder, jobs, ())
+    assert ledger.remaining == (last,)
+    run_remaining(nodes, ledger, lambda text, share: None)
+    assert [(job.name, job.rounds) for job in ledger.run.jobs] == [("first", 1), ("last", 1)]
+    reasons = {one.name: one.reason for one in ledger.run.left_out}
+    assert "unknown compressor 'zip'" in reasons["bad"]
+    assert "1 rounds failed in a row" in reasons["wild"]
+    assert f"bad is left out: {reasons['bad']}" in capsys.readouterr().err
+    with pytest.raises(InvalidInput, match="unknown compressor 'zip'"):
+        run_remaining(nodes, FitLedger(RunFolder(tmp_path / "alone"), [bad], ()), lambda text, share: None)
+
+
+@pytest.mark.slow
+def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
+    """If the server's node is killed and not restarted, the job ends without waiting for a timeout."""
+
+    def kill_at_first_round(text: str, share: float) -> None:
+        if "round 1 " in text:
+            nodes.processes["cloud"].signal(signal.SIGKILL)
+
+    with pytest.raises(SystemFailure, match=r"cloud node ended by signal 9 \(Killed\); so cloud has ended, and job 'one' cannot continue"):
+        run_job(nodes, JOB, kill_at_first_round)
+
+
+@pytest.mark.slow
+def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None:
+    """A job can be cancelled while nodes load it."""
+    with FitSession(JOB, assign_roles(JOB, nodes.upstreams, nodes.addresses), nodes.has_ended) as session:
+        session.stop()  # an answer means that all nodes are connected
+        nodes.processes["device"].signal(signal.SIGSTOP)
+        try:
+            with pytest.raises(PeerLost, match="job 'one' was cancelled"):
+                session.start(given_up=lambda: True)
+        finally:
+            nodes.processes["device"].signal(signal.SIGCONT)
+        session.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["edge", "device"])
+def test_a_job_ends_with_its_last_client(nodes: RunningNodes, victim: str) -> None:
+    """If the last client or its edge is killed, the job ends without waiting for a timeout."""
+
+    def kill_at_first_round(text: str, share: float) -> None:
+        if "round 1 " in text:
+            nodes.processes[victim].signal(signal.SIGKILL)
+
+    with pytest.raises(SystemFailure, match=rf"{victim} node ended by signal 9 \(Killed\); so job 'one' cannot continue without clients"):
+        run_job(nodes, JOB, kill_at_first_round)

@@ -1,0 +1,90 @@
+"""Tests of the table of metrics."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from drlctl.experiments.results.metrics import METRICS, Figures, Unit, accuracy, metrics_in, saving_text, waited_s
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.policies.comparison import summarise_run
+from drlctl.experiments.studies.policies.summary import PolicySummary
+from drlctl.experiments.studies.techniques.effects import Setting, change_of, setting_of
+from drlctl.runtime.files import encode_json
+from tests.experiments.results.test_records import make_record
+from tests.experiments.studies.policies.test_summarise import summary_of
+
+OLD_RUN = Path(__file__).parent / "old_run"
+"""A saved run on `worlds.toy_scenario`, with its summary."""
+
+
+def test_every_field_has_its_metric() -> None:
+    """Every field of a summary has a metric, and every metric has a field."""
+    keys = [metric.key for metric in METRICS]
+    assert len(set(keys)) == len(keys)
+    assert set(Figures.__struct_fields__) <= set(keys) <= {*PolicySummary.__struct_fields__, *Setting.__struct_fields__}
+
+
+def test_every_shown_metric_has_its_words() -> None:
+    """Every metric in tables has a title, and every one in sentences a name."""
+    for place in ("terminal", "report", "conclusions", "techniques"):
+        shown = metrics_in(place)  # type: ignore[arg-type]
+        assert all(metric.column and metric.name for metric in shown)
+        assert len({metric.title for metric in shown}) == len(shown)
+
+
+def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
+    """The figures of an old run stay the same when they are computed again."""
+    shutil.copytree(OLD_RUN, tmp_path / "run")
+    old = msgspec.json.decode((OLD_RUN / "summary.json").read_bytes())
+    del old["modelled"]  # texts may change
+    before, after = _flat(old), _flat(msgspec.json.decode(encode_json(summarise_run(RunFolder(tmp_path / "run")))))
+    assert before.keys() <= after.keys()
+    assert {key: after[key] for key in before} == pytest.approx(before)
+
+
+def _flat(value: object, path: str = "") -> dict[str, object]:
+    """Nested data as path -> scalar."""
+    if isinstance(value, dict | list):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return {path: type(value).__name__, **{name: leaf for key, each in items for name, leaf in _flat(each, f"{path}/{key}").items()}}
+    return {path: value}
+
+
+def test_accuracy_has_one_meaning() -> None:
+    """Accuracy is the share of correct answers among all requests, in all commands."""
+    every = [make_record(request_id=index) for index in range(10)]
+    half = [make_record(request_id=index, status="deadline", correct=None) if index % 2 else every[index] for index in range(10)]
+    assert summary_of(half).policies["edge-only"].accuracy == setting_of("x", half).accuracy == accuracy(half) == 0.5
+    change = change_of(half, every).accuracy
+    assert change is not None
+    assert change.mean == 0.5
+
+
+def test_accuracy_needs_labels_of_the_answers() -> None:
+    """Without labels there is no accuracy, and without answers it is 0."""
+    unlabelled, failed = make_record(correct=None), make_record(request_id=1, status="overload", correct=None)
+    assert accuracy([unlabelled, failed]) is None
+    assert accuracy([failed]) == 0.0
+
+
+def test_a_quick_refusal_is_not_fast() -> None:
+    """A refused request counts with its deadline, or with its latency if that is longer."""
+    assert waited_s(make_record(status="overload", latency_s=0.001, deadline_s=0.3)) == 0.3
+    assert waited_s(make_record(status="deadline", latency_s=0.32, deadline_s=0.3)) == 0.32
+    assert waited_s(make_record(latency_s=0.001, deadline_s=0.3)) == 0.001
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(0.0, "0"), (0.0063, "6.3"), (0.0512, "51"), (1.3, "1300"), (-0.0063, "-6.3")])
+def test_numbers_have_the_decimals_that_matter(seconds: float, text: str) -> None:
+    """Small values have decimals, and larger ones are whole numbers."""
+    assert Unit(symbol="ms", per_si=1e3, decimals=1, whole_from=10).write(seconds) == text
+
+
+def test_a_saving_is_positive() -> None:
+    """A negative saving is printed as an addition."""
+    assert saving_text(0.254, "greedy's cost") == "saves 25.4% of greedy's cost"
+    assert saving_text(-0.11, "the time") == "adds 11.0% to the time"

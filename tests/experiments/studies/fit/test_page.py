@@ -1,0 +1,49 @@
+"""Test of the page of `drlctl fit --compare`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.results.runs import create_run
+from drlctl.experiments.studies.fit.page import write_fit_page
+from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.runtime.messages import AirCost, AirSpec, FitJob, RoundRecord, StragglerSpec
+
+JOBS = (
+    FitJob(name="federated"),
+    FitJob(name="gradient-coding", stragglers=StragglerSpec()),
+    FitJob(name="quiet", air=AirSpec(snr_db=20.0)),
+    FitJob(name="noisy", air=AirSpec(snr_db=0.0)),
+)
+
+
+AIR_COST = AirCost(upload_s=0.1, ordinary_s=2.0, num_values=1000, num_silent=1)
+
+
+def records(job: FitJob) -> list[RoundRecord]:
+    """Two rounds."""
+    air = AIR_COST if job.air is not None else None
+    times = {"compute_s": 1.0, "transfer_s": 0.0, "waiting_s": 0.0}
+    return [RoundRecord(round=number, tau=1, at_s=number, clients=(), loss=1.0, accuracy=number / 3, air=air, **times) for number in (1, 2)]
+
+
+def test_both_techniques_are_beside_fedavg(tmp_path: Path) -> None:
+    """The page has a figure for each, and says what is modelled."""
+    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "fit", "--compare"], seeds=(1,), name="compared")
+    ledger = FitLedger(folder, JOBS, ())
+    for job in JOBS:
+        ledger.add(job, records(job))
+    text = write_fit_page(folder, ledger.run).read_text(encoding="utf-8")
+    assert text.count("<img") == 2
+    assert all(job.name in text for job in JOBS)
+    assert "quiet (modelled air)" in text
+    assert {path.stem for path in folder.plots.iterdir()} == {"stragglers", "over-the-air"}
+
+
+def test_a_run_without_fedavg_has_only_the_table(tmp_path: Path) -> None:
+    """There is nothing to compare the techniques with."""
+    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "fit"], seeds=(1,), name="other")
+    ledger = FitLedger(folder, JOBS[1:], ())
+    ledger.add(JOBS[1], records(JOBS[1]))
+    assert "<img" not in write_fit_page(folder, ledger.run).read_text(encoding="utf-8")

@@ -1,0 +1,28 @@
+"""Tests of the figures of the data that devices send."""
+
+from __future__ import annotations
+
+from drlctl.experiments.output.style import PlotData
+from drlctl.experiments.studies.policies.figures.choices import NUM_RATES, choices_by_rate
+from drlctl.runtime.transport.link_rates import CellularRate, RateConfig, TraceRate
+from tests.experiments.results.test_records import make_record
+from tests.experiments.studies.policies.test_summarise import summary_of
+
+RECORDS = [make_record(policy="greedy", request_id=number) for number in range(3 * NUM_RATES)]
+
+
+def data_with(uplink: RateConfig) -> PlotData:
+    """A run with a single policy."""
+    return PlotData(summary=summary_of(RECORDS, learned=None), records=RECORDS, uplink=uplink)
+
+
+def test_a_run_with_one_policy_has_one_panel() -> None:
+    """Reports of `drlctl evaluate --policy greedy` have the figure too."""
+    figure = choices_by_rate(data_with(CellularRate(median_bytes_per_s=1e6)))
+    assert figure is not None
+    assert [axes.get_title() for axes in figure.axes] == ["greedy"]
+
+
+def test_a_run_without_its_rate_trace_can_be_reported() -> None:
+    """Run folders are copied to other hosts, where the trace is missing."""
+    assert choices_by_rate(data_with(TraceRate(path="/nowhere/trace.jsonl"))) is None

@@ -1,0 +1,124 @@
+"""Tests of evaluations with a concurrent training job, on the simulator."""
+
+from __future__ import annotations
+
+import io
+
+import msgspec
+import pytest
+
+from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.job_config import adaptive_tau, fixed_tau
+from drlctl.envs.objective import TRAINING_TERM, Objective
+from drlctl.envs.scenario import EvaluationConfig, Scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.results.records import Record, read_records
+from drlctl.experiments.results.runs import create_run
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.make_records import RecordSources
+from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
+from drlctl.experiments.studies.policies.comparison import Matchup, compare
+from drlctl.experiments.studies.policies.job_summary import objectives
+from drlctl.experiments.studies.policies.job_table import job_rows, job_table
+from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.experiments.studies.policies.table import print_summary
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.profiling.profile import Profile
+from tests.envs.jobs import with_job
+from tests.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
+from tests.envs.simulation.vectorised.test_job_view import BESIDE
+from tests.experiments.worlds import EDGE, Fixed, QueueSystem, toy_scenario
+
+SEEDS, NUM_REQUESTS, WORTH = (1001, 1002), 120, 3.0
+OWN, FAST, ADAPTIVE = "greedy", "greedy, tau 1", "greedy, adaptive tau"
+
+
+def problem() -> tuple[Scenario, Profile]:
+    """The congested scenario with a training job."""
+    evaluation = EvaluationConfig(seeds=SEEDS, num_requests=NUM_REQUESTS)
+    shipped = msgspec.structs.replace(make_scenario(), evaluation=evaluation, objective=Objective(loss_drop=WORTH))
+    return with_job(for_evaluation(shipped), make_profile(shipped), BESIDE)
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Record]]:
+    """Greedy with three rules for tau, on the simulator."""
+    scenario, profile = problem()
+    every = build_cost_model(profile, scenario)
+    greedy = Greedy(every.restrict(build_catalogue(every, samples=500).decisions))
+    rules = {FAST: fixed_tau(scenario.fit, 1), ADAPTIVE: msgspec.structs.replace(adaptive_tau(scenario.fit), phi=5e-5)}
+    policies: dict[str, EvaluatedPolicy] = {OWN: greedy} | {
+        name: WithTau(name=name, policy=greedy, tau=rule) for name, rule in rules.items()
+    }
+    matchup = Matchup(
+        scenario=scenario,
+        policies=policies,
+        make_system=lambda: EventSystem(scenario, profile, split="test"),
+        system_kind="simulated",
+        sources=RecordSources(num_examples=NUM_EXAMPLES, replayer=EventSystem(scenario, profile, split="test")),
+    )
+    folder = create_run(tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned=OWN)
+    return compare(matchup, folder), read_records(folder.records)
+
+
+def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) -> None:
+    """Costs include an equal share of the reward for the decrease of the loss."""
+    summary, records = results
+    for name, policy in summary.policies.items():
+        assert policy.job is not None
+        for seed in SEEDS:
+            episode = [record for record in records if (record.policy, record.seed) == (name, seed)]
+            (report,) = {record.job for record in episode}
+            assert report is not None
+            own = sum(cost for record in episode for term, cost in record.cost_terms.items() if term != TRAINING_TERM)
+            assert policy.job.objective_by_seed[str(seed)] == pytest.approx(WORTH * report.loss_drop - own)
+        assert policy.job.objective_mean == pytest.approx(-policy.cost_mean * NUM_REQUESTS)
+        assert TRAINING_TERM in policy.cost_terms
+
+
+def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> None:
+    """The mean number of local steps follows the rule, and shorter rounds give more of them."""
+    jobs = {name: policy.job for name, policy in results[0].policies.items()}
+    own, fast, adaptive = jobs[OWN], jobs[FAST], jobs[ADAPTIVE]
+    assert own is not None
+    assert fast is not None
+    assert adaptive is not None
+    assert (own.steps_per_round, fast.steps_per_round) == (5.0, 1.0)
+    assert adaptive.steps_per_round not in (1.0, 5.0)
+    assert fast.rounds_mean > own.rounds_mean
+
+
+def test_gains_are_paired_by_seed(results: tuple[Summary, list[Record]]) -> None:
+    """The learned policy's gain is the mean of paired differences by seed."""
+    summary, records = results
+    by_name = {name: objectives([record for record in records if record.policy == name]) for name in summary.policies}
+    other = summary.policies[FAST].job
+    assert other is not None
+    assert other.learned_gains_mean == pytest.approx(sum(by_name[OWN][seed] - by_name[FAST][seed] for seed in SEEDS) / len(SEEDS))
+    assert other.learned_gains is not None
+    assert summary.policies[OWN].job is not None
+    assert summary.policies[OWN].job.learned_gains_mean is None
+    rows = job_rows(summary)
+    assert {row[0] for row in rows} == {OWN, FAST, ADAPTIVE}
+    assert [float(row[1]) for row in rows] == sorted((float(row[1]) for row in rows), reverse=True)
+    text = io.StringIO()
+    print_summary(summary, text)
+    assert "beside the requests, simulated" in text.getvalue()
+    assert "adaptive tau" in job_table(summary)
+
+
+def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> None:
+    """Replayed episodes follow the same rule for tau."""
+    for record in results[1]:
+        if record.simulated_latency_s is not None:
+            assert record.simulated_latency_s == pytest.approx(record.latency_s, abs=1e-9)
+
+
+def test_a_system_without_a_job_has_no_rule_to_follow() -> None:
+    """A rule for tau is refused if the system trains no job."""
+    scenario, _ = problem()
+    policy = WithTau(name="edge-only, tau 1", policy=Fixed("edge-only", EDGE), tau=fixed_tau(scenario.fit, 1))
+    with pytest.raises(InvalidInput, match="has no training job"):
+        run_episode(QueueSystem(toy_scenario()), policy, seed=1)

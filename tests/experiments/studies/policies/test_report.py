@@ -1,0 +1,207 @@
+"""The report: self-contained, honest, escaped, and drawn from the run's files alone."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from html.parser import HTMLParser
+from pathlib import Path
+
+import msgspec
+import pytest
+from PIL import Image
+
+from drlctl.envs.objective import TERMS, Objective
+from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, colour, dash
+from drlctl.experiments.results.records import Record, read_records
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.policies.comparison import compare
+from drlctl.experiments.studies.policies.cost_terms import cost_definition
+from drlctl.experiments.studies.policies.figures import PLOTS, PlotData, write_figure
+from drlctl.experiments.studies.policies.figures.cost import cost_by_policy
+from drlctl.experiments.studies.policies.report import render_report, write_report
+from drlctl.experiments.studies.policies.summary import Summary, load_summary
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import write_json
+from drlctl.runtime.profiling.profile import save_profile
+from tests.envs.profiles import make_profile, with_files
+from tests.experiments.results.test_records import make_record
+from tests.experiments.studies.policies.test_comparison import make_matchup, make_run
+from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
+
+CURVE = b"".join(
+    b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"rule_cost":1.1,"is_best":true}\n' % point
+    for point in ((0, 2.0), (1000, 1.2), (2000, 1.0))
+)
+PNG = b"\x89PNG\r\n\x1a\n"
+
+
+@pytest.fixture(scope="module")
+def reported(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+    """A whole run with its report."""
+    folder = make_run(tmp_path_factory.mktemp("report"))
+    matchup = make_matchup()
+    sources = msgspec.structs.replace(matchup.sources, forecast=lambda observation, decision: 0.05)
+    compare(msgspec.structs.replace(matchup, sources=sources), folder)
+    write_json(folder.training / "bundle" / "manifest.json", {"scores": {"learned": 1.0, "greedy": 1.1, "device-only": 50.0}})
+    (folder.training / "curve.jsonl").write_bytes(CURVE + b'{"timesteps":81')
+    save_profile(with_files(make_profile()), folder.profile)
+    write_report(folder)
+    return folder
+
+
+class Page(HTMLParser):
+    """Checks that tags nest, and collects what a browser would fetch or run."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.open: list[str] = []
+        self.links: list[str] = []
+        self.tags: list[str] = []
+        self.feed(text)
+        assert self.open == []
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        """Remember tag and links."""
+        self.tags.append(tag)
+        self.links += [value or "" for name, value in attrs if name in ("src", "srcset", "href", "action", "data")]
+        if tag not in ("meta", "img", "source", "br"):
+            self.open.append(tag)
+
+    def handle_endtag(self, tag: str) -> None:
+        """Must close what was opened last."""
+        assert self.open.pop() == tag
+
+
+def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
+    """One file: no script, no link out, every picture inline; and its tags nest."""
+    text = reported.report.read_text()
+    page = Page(text)
+    assert page.links
+    assert all(link.startswith("data:image/png;base64,") for link in page.links)
+    assert "script" not in page.tags
+    assert "url(" not in text
+    assert "@import" not in text
+    assert "default-src 'none'" in text
+
+
+def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
+    """PNG, PDF and SVG, one column wide, with embedded fonts; the PNG is in the page."""
+    names = {plot.name for plot in PLOTS}
+    assert {path.name for path in reported.plots.iterdir()} == {f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")}
+    for name in names:
+        with Image.open(reported.plots / f"{name}.png") as image:
+            assert image.width == round(COLUMN_INCHES * PNG_DOTS_PER_INCH)
+        pdf = (reported.plots / f"{name}.pdf").read_bytes()
+        assert f"/MediaBox [ 0 0 {COLUMN_INCHES * 72:g} ".encode() in pdf
+        assert b"/FontFile2" in pdf  # an embedded TrueType font
+        assert b"/Type3" not in pdf
+        assert "<text" not in (reported.plots / f"{name}.svg").read_text()  # letters are outlines, which need no font
+    assert Page(reported.report.read_text()).tags.count("img") == len(names)
+
+
+def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
+    """The cost is defined before the first result; what is emulated and modelled, the command and the files are named."""
+    text = reported.report.read_text()
+    definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing answer + 0.2 per joule"
+    assert text.index(definition) < text.index('class="headline"')
+    for words in ("EMULATED", "MODELLED", "drlctl evaluate toy", "1, 2, 3", "records.jsonl", "PNG, PDF and SVG", "Student"):
+        assert words in text
+
+
+def test_the_cost_is_defined_by_the_scenario() -> None:
+    """Terms without a weight are left out; bytes are priced by the MB; every term has words."""
+    assert cost_definition(Objective(latency_per_s=0, miss=1.5, error=0, energy_per_joule=0, uplink_per_byte=2e-6, loss_drop=3)) == (
+        "1.5 for a missed deadline + 2 per MB sent by the device - 3 per unit by which the training loss falls"
+    )
+    every = cost_definition(Objective(**dict.fromkeys(Objective.__struct_fields__, 1.0)))
+    assert "per unit of" not in every
+    assert len(every.split(" + ")) == len(TERMS)
+
+
+def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
+    """The example of the last section gives the number it promises, computed from the file."""
+    text = reported.report.read_text()
+    match = re.search(r"the mean cost of ([\w-]+), ([\d.e-]+), from the records:", text)
+    assert match is not None
+    rows = [msgspec.json.decode(line) for line in reported.records.read_bytes().splitlines()]
+    costs = [row["cost"] for row in rows if row["policy"] == match[1]]
+    assert f"{sum(costs) / len(costs):.6g}" == match[2]
+
+
+def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
+    """The same files give the same bytes."""
+    data = PlotData(summary=load_summary(reported.summary), records=read_records(reported.records))
+    write_figure(tmp_path / "cost", lambda: cost_by_policy(data))
+    for kind in ("png", "pdf", "svg"):
+        assert (tmp_path / f"cost.{kind}").read_bytes() == (reported.plots / f"cost.{kind}").read_bytes()
+
+
+def hostile_summary() -> tuple[Summary, list[Record]]:
+    """Names that are markup or mathematics."""
+    groups = [three_seeds("learned", NOISE), three_seeds('<img src=x onerror="alert(1)">$', NOISE)]
+    summary = summary_of(*groups)
+    hostile = msgspec.structs.replace(summary, scenario="<script>", description='"><b>', command="x && <y>", emulation=("<i>$x$",))
+    return hostile, [record for group in groups for record in group]
+
+
+def test_names_are_never_markup(tmp_path: Path) -> None:
+    """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
+    summary, records = hostile_summary()
+    data = PlotData(summary=summary, records=records)
+    text = render_report(summary, Objective(), data, {})
+    page = Page(text)
+    assert "script" not in page.tags
+    assert "i" not in page.tags
+    assert "<script>" not in text
+    assert "<img src=x" not in text
+    for plot in PLOTS:
+        write_figure(tmp_path / plot.name, lambda plot=plot: plot.figure(data))  # a `$` in a name is no mathematics: it must not raise
+
+
+def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
+    """Nothing answered, nobody decided, one policy, no replay: fewer pictures, no crash."""
+    records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
+    data = PlotData(summary=summary_of(records, learned=None), records=records)
+    drawn = {plot.name for plot in PLOTS if write_figure(tmp_path / plot.name, lambda plot=plot: plot.figure(data))}
+    assert drawn == {"cost", "latency"}
+
+
+def test_policies_look_different_and_always_the_same() -> None:
+    """Eight policies and three strangers: eleven looks, and one colour per policy whoever else plays."""
+    names = ["device-only", "edge-only", "cloud-only", "random", "neurosurgeon", "edgent", "greedy", "mine", "yours", "theirs"]
+    groups = [three_seeds(name, NOISE[:4]) for name in ["learned", *names]]
+    data = PlotData(summary=summary_of(*groups), records=())
+    looks = {name: (colour(data, name), dash(data, name)) for name in ["learned", *names]}
+    assert len({shade for shade, _ in looks.values()}) == 11
+    fewer = PlotData(summary=summary_of(groups[0], groups[7]), records=())
+    assert (colour(fewer, "greedy"), dash(fewer, "greedy")) == looks["greedy"]
+
+
+def test_without_matplotlib_the_extra_is_named() -> None:
+    """What to install is in the message."""
+    program = (
+        "import sys; sys.modules['matplotlib'] = None\n"
+        "from drlctl.runtime.errors import MissingExtra\n"
+        "try:\n    import drlctl.experiments.studies.policies.report\n"
+        "except MissingExtra as exc:\n    print(exc)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[2], check=True)
+    assert "pip install 'drlctl[report]'" in done.stdout
+
+
+def test_playing_and_summing_up_need_no_extra() -> None:
+    """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
+    program = (
+        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.table, drlctl.agents.runfolder\n"
+        "print({'matplotlib', 'torch', 'stable_baselines3'} & set(sys.modules))"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[2], check=True)
+    assert done.stdout.strip() == "set()"
+
+
+def test_a_run_without_summary_is_refused(tmp_path: Path) -> None:
+    """The error names the file."""
+    with pytest.raises(InvalidInput, match=r"summary\.json"):
+        write_report(make_run(tmp_path))

@@ -1,0 +1,282 @@
+"""Tests of summaries and of the conclusions from them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from drlctl.envs.system import JobReport
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.results.runs import RunInfo
+from drlctl.experiments.running.evaluate import EpisodeFailure
+from drlctl.experiments.studies.policies.conclusions import conclude
+from drlctl.experiments.studies.policies.summarise import LATENCY_PARTS, latency_parts, summarise
+from drlctl.experiments.studies.policies.summary import Summary, load_summary
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import encode_json, write_json
+from drlctl.runtime.messages import Breakdown
+from tests.experiments.results.test_records import make_record
+from tests.experiments.worlds import DEVICE, EDGE, toy_scenario
+
+INFO = RunInfo(name="r", command="drlctl evaluate toy", seed=1, seeds=(1, 2, 3), created_at="2026-01-01T00:00:00+00:00", versions={})
+POLICY_KEYS = {
+    "requests", "failed", "cost_mean", "cost_ci95", "latency_p50_s", "latency_p95_s", "miss_fraction", "accuracy",
+    "energy_joules_mean", "uplink_bytes_mean", "decision_p50_s",
+}  # fmt: skip
+
+
+def three_seeds(policy: str, costs: list[float], **changes: object) -> list[Record]:
+    """Records with the same costs for each of three seeds."""
+    return [
+        make_record(policy=policy, seed=seed, request_id=index, arrival_s=0.1 * index, cost=cost, **changes)
+        for seed in (1, 2, 3)
+        for index, cost in enumerate(costs)
+    ]
+
+
+def summary_of(*groups: list[Record], learned: str | None = "learned", failures: tuple[EpisodeFailure, ...] = ()) -> Summary:
+    """The summary of these records."""
+    return summarise(INFO, toy_scenario(), [record for group in groups for record in group], learned=learned, failures=failures)
+
+
+NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
+DEARER = [cost + 0.2 for cost in NOISE]
+
+
+def test_figures_by_hand() -> None:
+    """A policy's figures have hand-computed values."""
+    home = {"decision": DEVICE, "placement": "device", "exit": 0}
+    edge = {"decision": EDGE, "placement": "edge", "exit": 2}
+    records = [
+        make_record(request_id=0, latency_s=0.1, cost=1.0, energy_joules=0.2, link_bytes=(100, 40), **home),
+        make_record(request_id=1, latency_s=0.2, cost=2.0, correct=False, leakage=1.0, decision_s=0.004, **edge),
+        make_record(
+            request_id=2, latency_s=0.4, cost=3.0, down_bytes=(8, 0), decision_s=0.002, decided_by="fallback", handed_over=True, **edge
+        ),
+        make_record(request_id=3, latency_s=0.01, status="overload", correct=None, cost=4.0, decision=None),
+    ]
+    policy = summary_of(records, learned=None).policies["edge-only"]
+    assert (policy.requests, policy.failed, policy.cost_mean, policy.miss_fraction) == (4, 1, 2.5, 0.5)
+    assert policy.accuracy == 0.5
+    assert policy.energy_joules_mean == pytest.approx(0.05)
+    assert policy.handed_over_fraction == 0.25
+    assert policy.uplink_bytes_mean == 25
+    assert (policy.wan_bytes_mean, policy.downlink_bytes_mean, policy.leakage_mean) == (10, 2, 0.25)
+    assert policy.exits == pytest.approx({"0": 1 / 3, "2": 2 / 3})
+    assert policy.latency_p50_s == pytest.approx(0.25)  # 0.1 0.2 0.3 0.4; the refused request counts with its deadline
+    assert policy.decision_p50_s == pytest.approx(0.003)
+    assert policy.thinking_p50_s is None
+    assert policy.statuses == {"ok": 3, "overload": 1}
+    assert policy.fallbacks == 1
+    assert [(share.placement, share.fraction) for share in policy.decisions] == [("edge", 2 / 3), ("device", 1 / 3)]
+    assert policy.cost_ci95[0] < 2.5 < policy.cost_ci95[1]
+
+
+def test_promised_keys() -> None:
+    """summary.json has all documented keys."""
+    data = msgspec.json.decode(encode_json(summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))))
+    assert {"scenario", "policies", "sim_to_live", "versions", "seed", "command"} <= data.keys()
+    assert all(data["policies"].keys() == {"learned", "greedy"} and policy.keys() >= POLICY_KEYS for policy in data["policies"].values())
+
+
+def test_saved_is_loaded(tmp_path: Path) -> None:
+    """A summary survives saving and loading, and the error for a corrupt file names it."""
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
+    write_json(tmp_path / "summary.json", summary)
+    assert load_summary(tmp_path / "summary.json") == summary
+    for bad in (b"{}", b"\xff", b'{"schema": 1', encode_json(msgspec.structs.replace(summary, schema=9))):
+        (tmp_path / "summary.json").write_bytes(bad)
+        with pytest.raises(InvalidInput, match=r"summary\.json"):
+            load_summary(tmp_path / "summary.json")
+
+
+def test_the_breakdown_is_complete() -> None:
+    """The parts in reports sum to the whole latency."""
+    breakdown = Breakdown(
+        client_s=1, preprocess_s=2, decision_s=4, queue_s=(8, 16, 32), compute_s=(64, 128, 256), serialise_s=(512, 1024, 2048),
+        transfer_s=(4096, 8192), postprocess_s=16384, handover_s=32768,
+    )  # fmt: skip
+    assert len(latency_parts(breakdown)) == len(LATENCY_PARTS)
+    assert sum(latency_parts(breakdown)) == breakdown.total_s() == 2**16 - 1
+
+
+def test_a_win_is_paired_and_signed() -> None:
+    """A constant paired difference has an interval of length 0, relative to the heuristic's cost."""
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), three_seeds("random", [9.0] * 40))
+    comparison = summary.comparison
+    assert comparison is not None
+    assert comparison.best_heuristic == "greedy"
+    absolute, relative = comparison.difference.absolute, comparison.difference.relative
+    assert relative is not None
+    assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
+    assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
+    assert list(summary.policies) == ["learned", "greedy", "random"]
+    assert conclude(summary).headline.startswith("learned beats the best heuristic, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
+    assert conclude(summary).wins[0].startswith("cheaper than greedy, random (")
+
+
+def test_a_loss_is_called_one() -> None:
+    """If the learned policy costs more, the headline says so."""
+    conclusions = conclude(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
+    assert "does not beat the best heuristic, greedy" in conclusions.headline
+    assert "cost +19.0%" in conclusions.headline
+    assert any("not cheaper than greedy in 3 of 3 seeds" in line for line in conclusions.losses)
+    assert any(line.startswith("more expensive than greedy") for line in conclusions.losses)
+
+
+def test_noise_is_not_called_a_win() -> None:
+    """If the interval contains 0, the headline names no winner."""
+    luck = np.random.default_rng(0).normal(size=40)
+    lucky = three_seeds("learned", (np.array(NOISE) - 0.02).tolist())
+    lucky = [msgspec.structs.replace(record, cost=record.cost - 0.1 * luck[record.seed]) for record in lucky]
+    summary = summary_of(lucky, three_seeds("greedy", NOISE))
+    assert summary.comparison is not None
+    assert summary.comparison.difference.absolute.mean < 0
+    assert "shows no clear difference to the best heuristic, greedy: cost -" in conclude(summary).headline
+
+
+def test_one_episode_of_a_job_decides_nothing() -> None:
+    """A single episode with a training job has no interval and no conclusion."""
+    job = JobReport(num_rounds=2, num_steps=10, initial_loss=2.0, final_loss=1.5)
+    learned_records, other_records = three_seeds("learned", DEARER, job=job), three_seeds("greedy", NOISE, job=job)
+    first = [record for record in (*learned_records, *other_records) if record.seed == 1]
+    summary = summary_of(first)
+    assert summary.comparison is None
+    assert summary.policies["greedy"].of_learned is None
+    assert "one episode beside a training job is too little to compare learned" in conclude(summary).headline
+    three = summary_of(learned_records, other_records)
+    assert three.comparison is not None
+    assert three.by_load == ()
+
+
+def test_the_headline_has_the_share_of_equal_decisions() -> None:
+    """The headline has the share of requests with the same decision."""
+    learned_records = [make_record(policy="learned", request_id=index, decision=EDGE, cost=1.0 + index) for index in range(4)]
+    other_records = [
+        make_record(policy="greedy", request_id=index, decision=decision, cost=4.0 - index)
+        for index, decision in enumerate((EDGE, DEVICE, EDGE, DEVICE))
+    ]
+    summary = summary_of(learned_records, other_records)
+    assert summary.comparison is not None
+    assert summary.comparison.alike_fraction == 0.5
+    assert conclude(summary).headline.endswith("They take the same decision for 50% of the requests.")
+
+
+def test_a_tau_makes_no_other_decision() -> None:
+    """Decisions that differ only in tau count as the same."""
+    with_tau = msgspec.structs.replace(EDGE, tau=5)
+    summary = summary_of(three_seeds("learned", NOISE, decision=with_tau), three_seeds("greedy", DEARER, decision=EDGE))
+    assert summary.comparison is not None
+    assert summary.comparison.alike_fraction == 1.0
+
+
+def test_metrics_with_a_better_policy_are_listed() -> None:
+    """Metrics in which another policy is better are listed, even if the learned one costs less."""
+    conclusions = conclude(
+        summary_of(
+            three_seeds("learned", NOISE, latency_s=0.2, energy_joules=0.5),
+            three_seeds("greedy", DEARER, latency_s=0.1, energy_joules=0.6),
+            three_seeds("edge-only", [9.0] * 40, latency_s=0.25, energy_joules=0.0, correct=False),
+        )
+    )
+    assert any(line.startswith("median latency: 200 ms, greedy 100 ms") for line in conclusions.losses)
+    assert any(line.startswith("device energy: 500 mJ, edge-only 0 mJ (at a cost of 9.000") for line in conclusions.losses)
+    assert not any("accuracy" in line for line in (*conclusions.losses, *conclusions.wins))  # as good as greedy
+
+
+def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
+    """A heuristic without results on all seeds cannot be the best one, and a caveat names it."""
+    easy = [record for record in three_seeds("edgent", [0.1] * 40) if record.seed == 1]
+    failure = EpisodeFailure(policy="edgent", seed=2, error="SystemFailure: died")
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,))
+    assert summary.comparison is not None
+    assert summary.comparison.best_heuristic == "greedy"
+    caveats = " / ".join(conclude(summary).caveats)
+    assert "edgent, seed 2: SystemFailure: died" in caveats
+    assert "episodes are missing" in caveats
+
+
+def test_emulation_is_said_aloud() -> None:
+    """Caveats name the emulated and modelled parts."""
+    caveats = conclude(summary_of(three_seeds("learned", NOISE))).caveats
+    assert any("device: EMULATED" in line for line in caveats)
+    assert any("energy: MODELLED" in line for line in caveats)
+
+
+@pytest.mark.parametrize(("steal", "is_named"), [(0.25, True), (0.01, False), (None, False)])
+def test_steal_time_is_a_caveat(steal: float | None, is_named: bool) -> None:
+    """A caveat names policies with much steal time."""
+    summary = summary_of(three_seeds("learned", NOISE, host_steal=0.0), three_seeds("greedy", DEARER, host_steal=steal))
+    assert summary.policies["greedy"].host_steal_max == steal
+    assert any("25%" in line and "greedy" in line and "learned" not in line for line in conclude(summary).caveats) is is_named
+
+
+def test_repeated_episodes_are_counted_and_said() -> None:
+    """A caveat has the number of repeated episodes."""
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER, attempts=2))
+    assert [summary.policies[name].episodes_repeated for name in ("learned", "greedy")] == [0, 3]
+    assert sum("3 episodes were repeated" in line for line in conclude(summary).caveats) == 1
+
+
+def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
+    """A caveat names techniques that the simulator does not model."""
+    scenario, records = toy_scenario(), three_seeds("learned", NOISE)
+    cold = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, distribute=True))
+    for used, left_out in ((scenario, 0), (cold, 1)):
+        summary = summarise(INFO, used, records)
+        assert len(summary.not_modelled) == left_out
+        assert sum("not modelled by the simulator: distribute" in line for line in conclude(summary).caveats) == left_out
+
+
+@pytest.mark.parametrize("learned", [None, "learned"])
+def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
+    """Without results of the learned policy, the summary compares the heuristics."""
+    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned)
+    assert summary.comparison is None
+    assert summary.learned is None
+    assert summary.by_load == ()
+    assert conclude(summary).headline.startswith("greedy is cheapest")
+
+
+def test_without_common_requests_nothing_is_paired() -> None:
+    """Without common seeds, there is no comparison."""
+    learned_records = [record for record in three_seeds("learned", NOISE) if record.seed == 1]
+    other_records = [record for record in three_seeds("greedy", NOISE) if record.seed == 2]
+    assert summary_of(learned_records, other_records).comparison is None
+
+
+def test_no_records_no_summary() -> None:
+    """Without records, the error has the episodes' failures."""
+    with pytest.raises(InvalidInput, match="SystemFailure: died"):
+        summarise(INFO, toy_scenario(), [], failures=[EpisodeFailure(policy="a", seed=1, error="SystemFailure: died")])
+
+
+def test_heuristics_are_compared_with_the_reference() -> None:
+    """Without a learned policy, each difference is the row's cost minus the reference's, and the reference has none."""
+    records = [*three_seeds("greedy", NOISE), *three_seeds("edge-only", DEARER), *three_seeds("own:same", NOISE)]
+    summary = summarise(msgspec.structs.replace(INFO, reference="greedy"), toy_scenario(), records)
+    assert summary.policies["greedy"].to_reference is None
+    above = summary.policies["edge-only"].to_reference
+    assert above is not None
+    assert above.absolute.mean == pytest.approx(0.2)
+    lines = conclude(summary).differences
+    assert len(lines) == 2
+    assert any(line.startswith("edge-only is more expensive than greedy: cost +19.0% (95 % interval ") for line in lines)
+    assert any(line.startswith("own:same shows no clear difference to greedy") for line in lines)
+
+
+@pytest.mark.parametrize(("num_fallbacks", "is_reported"), [(0, False), (1, False), (2, True), (39, True)])
+def test_a_policy_that_the_fallback_replaced_is_reported(num_fallbacks: int, is_reported: bool) -> None:
+    """From more than 1 % on, a sentence has the share and what helps."""
+    records = [
+        make_record(policy="edgent", request_id=index, decided_by="fallback" if index < num_fallbacks else "controller")
+        for index in range(120)
+    ]
+    caveats = [line for line in conclude(summary_of(records)).caveats if "the fallback decided" in line]
+    assert bool(caveats) == is_reported
+    if is_reported:
+        assert f"{num_fallbacks / 120:.0%} of edgent's requests" in caveats[0]
+        assert "topology.decision_budget_s" in caveats[0]
