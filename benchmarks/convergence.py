@@ -8,8 +8,8 @@ from __future__ import annotations
 import time
 
 from benchmarks.federated_runs import record_run
-from drlctl.runtime.training.convergence_fit import error, fit
-from drlctl.runtime.training.recording import Recording
+from drlctl.runtime.training.profile.convergence_fit import error, fit
+from drlctl.runtime.training.profile.recording import Recording
 
 NUM_STEPS, LEAST_ROUNDS = 320, 10
 FITTED, HELD_OUT = (1, 5, 20), (2, 10, 50)

@@ -13,12 +13,12 @@ from torch.nn import functional
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.messages import LocalSpec, RoundRecord
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.training import flat
 from drlctl.runtime.training.aggregation import find_aggregator
+from drlctl.runtime.training.aggregation.update import Update, UpdateHeader, Vector
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.data.partition import dirichlet, examples_of
-from drlctl.runtime.training.local import LocalTrainer
-from drlctl.runtime.training.recording import Recording
-from drlctl.runtime.training.update import Update, UpdateHeader, Vector
+from drlctl.runtime.training.profile.recording import Recording
 
 LEARNING_RATE, BATCH_SIZE = 0.05, 16
 

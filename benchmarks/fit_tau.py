@@ -23,9 +23,9 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.stats import seeds_interval
 from drlctl.runtime.messages import NetworkSpec
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.training import flat
-from drlctl.runtime.training.tau_control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, FixedTau, TauController
-from drlctl.runtime.training.trainer import make_job_network
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.federated.trainer import make_job_network
+from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, FixedTau, TauController
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
 TAUS = (1, 2, 5, 10, 20, 50, 100)

@@ -14,12 +14,12 @@ import torch
 
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, NetworkSpec, TauSpec
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.training import flat
-from drlctl.runtime.training.central_trainer import CentralRootTrainer, ExampleSource
-from drlctl.runtime.training.tasks.centralised import CentralSteps, PackExamples, StoreExamples
-from drlctl.runtime.training.tasks.federated import Aggregate, Aggregated, Decode, Decoded, LocalSteps, Prepare
-from drlctl.runtime.training.tau_control import AdaptiveTau, FixedTau, RoundReport, TauController
-from drlctl.runtime.training.trainer import Trainer, evaluate_network
+from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
+from drlctl.runtime.training.central.trainer import CentralRootTrainer, ExampleSource
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, LocalSteps, Prepare
+from drlctl.runtime.training.federated.trainer import Trainer, evaluate_network
+from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauController
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import num_bytes, seal
 

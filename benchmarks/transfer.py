@@ -19,9 +19,9 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import Contribution, DataSpec, DistilSpec, FitJob, LocalSpec, NetworkSpec, Round, TauSpec, TransferSpec
-from drlctl.runtime.training.tasks.federated import Aggregate, Decode, Evaluate, LocalSteps, Prepare
-from drlctl.runtime.training.trainer import Trainer
-from drlctl.runtime.training.update import Update
+from drlctl.runtime.training.aggregation.update import Update
+from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Evaluate, LocalSteps, Prepare
+from drlctl.runtime.training.federated.trainer import Trainer
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import num_bytes, seal
 

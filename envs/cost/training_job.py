@@ -8,8 +8,8 @@ from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.convergence import ConvergenceModel
-from drlctl.runtime.training.job_profile import job_digest
+from drlctl.runtime.training.profile.convergence import ConvergenceModel
+from drlctl.runtime.training.profile.job_profile import job_digest
 
 
 class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):

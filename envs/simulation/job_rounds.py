@@ -11,7 +11,7 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.tau_rule import OVER, TauRule
 from drlctl.envs.system import JobReport
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.training.convergence import Progress
+from drlctl.runtime.training.profile.convergence import Progress
 
 
 class JobRounds:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.training.convergence import Progress
-from drlctl.runtime.training.tau_control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
+from drlctl.runtime.training.profile.convergence import Progress
+from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
 
 OVER = 0
 """Value in place of a tau if the budget is spent."""

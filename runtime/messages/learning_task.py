@@ -76,7 +76,7 @@ class DistilSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class TransferSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The base network and the layers that a job reuses (runtime/training/transfer.py defines layers)."""
+    """The base network and the layers that a job reuses (runtime/training/transfer/layers.py defines layers)."""
 
     frozen: Count = 2
     """Lowest layers that are taken from the base network and not trained."""

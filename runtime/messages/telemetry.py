@@ -103,7 +103,7 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     loss_drop: Finite
     """Decrease of that loss since the previous weights; 0 in the first round."""
     drift: Fraction = 0.0
-    """Client drift of the previous round, 0..1 (runtime/training/drift.py); 0 if the server does not measure it."""
+    """Client drift of the previous round, 0..1 (runtime/training/aggregation/drift.py); 0 if the server does not measure it."""
     outstanding_bytes: NotNegative
     """Bytes of the device's update that are not acknowledged yet. They count in the uplink's outstanding bytes too."""
     tau_due: bool

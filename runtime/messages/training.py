@@ -119,9 +119,9 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     epsilon: float | None = None
     """Privacy budget spent so far, with rounds that a crash undid; None without privacy accounting."""
     drift: float | None = None
-    """Client drift of the round, 0..1 (runtime/training/drift.py); None if the server sees no single updates."""
+    """Client drift of the round, 0..1 (runtime/training/aggregation/drift.py); None if the server sees no single updates."""
     surface: tuple[float, float, float] | None = None
-    """Estimates of (rho, beta, delta) for adaptive tau (runtime/training/tau.py); None if clients did not measure them."""
+    """Estimates of (rho, beta, delta) for adaptive tau (runtime/training/tau/adaptive.py); None if clients did not measure them."""
     air: AirCost | None = None
     """The MODELLED upload over the air, if the job has one. The measured times and bytes are those of the messages on the links."""
 

@@ -162,7 +162,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class PrivacyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Client-level differential privacy (runtime/training/differential_privacy.py)."""
+    """Client-level differential privacy (runtime/training/aggregation/differential_privacy.py)."""
 
     max_norm: Positive
     """L2 norm to which each client's update is clipped (C)."""

@@ -100,8 +100,8 @@ from drlctl.runtime.protocol.scheduler import Scheduler
 from drlctl.runtime.protocol.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.status import StatusReporter
 from drlctl.runtime.protocol.task import NOTHING, Task
-from drlctl.runtime.training.roles.participant import Participant
-from drlctl.runtime.training.roles.ports import Ports
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes, to_frames

@@ -86,7 +86,7 @@ from drlctl.runtime.protocol.streams import Streams
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.tasks.federated import TrainerTask
+from drlctl.runtime.training.federated.tasks import TrainerTask
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal

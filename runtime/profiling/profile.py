@@ -16,7 +16,7 @@ from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Tier
-from drlctl.runtime.training.job_profile import JobProfile
+from drlctl.runtime.training.profile.job_profile import JobProfile
 
 # Loading of model segments, for nodes that do not have all models in memory.
 

@@ -27,9 +27,9 @@ from drlctl.runtime.models.measure import write_manifest
 from drlctl.runtime.models.trained_network import ListedLogits
 from drlctl.runtime.models.zoo import FitSpec, ModelSpec
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training import flat
+from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.data.job import SENSORS
-from drlctl.runtime.training.trainer import make_job_network
+from drlctl.runtime.training.federated.trainer import make_job_network
 
 SERVED_VARIANT = "fp32"
 ERRORS_ONLY = 3

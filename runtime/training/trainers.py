@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import importlib
 
-from drlctl.runtime.training.central_trainer import CentralRootTrainer, ExampleSource
-from drlctl.runtime.training.redundant_trainer import RedundantTrainer
-from drlctl.runtime.training.split_trainer import SplitDevice, SplitServer
-from drlctl.runtime.training.steps import AfterStep
-from drlctl.runtime.training.tasks.federated import Prepare
-from drlctl.runtime.training.trainer import Trainer
+from drlctl.runtime.training.central.trainer import CentralRootTrainer, ExampleSource
+from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
+from drlctl.runtime.training.federated.tasks import Prepare
+from drlctl.runtime.training.federated.trainer import Trainer
+from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 
 
 def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer | ExampleSource | SplitDevice | SplitServer:
@@ -24,7 +24,7 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer | ExampleSo
         case "split", "server":
             return SplitServer(prepare, after_step)
         case "federated", _ if prepare.job.secure_aggregation:
-            secure: Trainer = importlib.import_module("drlctl.runtime.training.secure_trainer").SecureTrainer(prepare, after_step)
+            secure: Trainer = importlib.import_module("drlctl.runtime.training.secure.trainer").SecureTrainer(prepare, after_step)
             return secure
         case "federated", "client" if prepare.job.stragglers is not None and prepare.job.stragglers.copies:
             return RedundantTrainer(prepare, after_step)

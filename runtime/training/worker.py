@@ -20,9 +20,9 @@ from drlctl.runtime.errors import DrlctlError, InvalidModel
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.steps import STEP
-from drlctl.runtime.training.tasks.centralised import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
-from drlctl.runtime.training.tasks.federated import (
+from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
+from drlctl.runtime.training.common.steps import STEP
+from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,
     Assess,
@@ -45,11 +45,11 @@ from drlctl.runtime.training.tasks.federated import (
     TrainerResult,
     TrainerTask,
 )
-from drlctl.runtime.training.tasks.secure import (
+from drlctl.runtime.training.secure.tasks import (
     AnswerMasking,
     MaskingAnswered,
 )
-from drlctl.runtime.training.tasks.split import SplitDone, SplitTask
+from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 LOWEST_PRIORITY = 19

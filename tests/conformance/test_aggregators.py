@@ -12,7 +12,7 @@ from hypothesis.extra import numpy as hnp
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, MalformedMessage
 from drlctl.runtime.training.aggregation import AGGREGATORS, Aggregator, find_aggregator
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, ServerState, decode_state, encode_state
-from drlctl.runtime.training.update import StateVector
+from drlctl.runtime.training.aggregation.update import StateVector
 from tests.runtime.training.updates import update_of, updates_of
 
 ROBUST = sorted(name for name, aggregator in AGGREGATORS.items() if aggregator.robust)

@@ -9,7 +9,7 @@ from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.job_profile import JobProfile, job_digest
+from drlctl.runtime.training.profile.job_profile import JobProfile, job_digest
 
 
 def with_job(scenario: Scenario, profile: Profile, job: TrainingJob | None) -> tuple[Scenario, Profile]:

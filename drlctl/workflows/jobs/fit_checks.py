@@ -49,9 +49,9 @@ def check_stages(job: FitJob) -> None:
     """
     if job.architecture != "split" and job.transfer is None:
         return
-    from drlctl.runtime.training.split_model import split_model
-    from drlctl.runtime.training.trainer import make_job_network
-    from drlctl.runtime.training.transfer_client import Transferred
+    from drlctl.runtime.training.federated.trainer import make_job_network
+    from drlctl.runtime.training.split.model import split_model
+    from drlctl.runtime.training.transfer.transferred import Transferred
 
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, here)  # nodes find factories in the current folder too

@@ -14,8 +14,8 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.job_profile import JobProfile
-from drlctl.runtime.training.recording import Recording
+from drlctl.runtime.training.profile.job_profile import JobProfile
+from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.transport.link_rates import RateConfig, draw_trace
 from drlctl.runtime.transport.links import RateTrace
 
@@ -34,7 +34,7 @@ def profile_job_live(scenario: Scenario, nodes: RunningNodes, uplink: LinkProfil
     job = live_job(scenario, nodes)
     if job is None:
         return None
-    from drlctl.runtime.training.job_profiler import profile_job  # imports scipy.optimize, which takes a second
+    from drlctl.runtime.training.profile.job_profiler import profile_job  # imports scipy.optimize, which takes a second
 
     with job:
         fitted, for_evaluation = _record(scenario, job, progress)

@@ -17,9 +17,9 @@ from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.training.access import access_for
+from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.export import export_job, share_references
 from drlctl.runtime.training.role_assignment import assign_roles
-from drlctl.runtime.training.trained_weights import read_trained
 from drlctl.workflows.jobs.run_jobs import part_of, run_job
 
 

@@ -10,7 +10,7 @@ from drlctl.experiments.output.palette import INK, OTHER_POLICIES, SOFT
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.studies.fit.summary import FitSummary
 from drlctl.runtime.messages import AirSpec, RoundRecord
-from drlctl.runtime.training.over_the_air import fade, upload_cost
+from drlctl.runtime.training.aggregation.over_the_air import fade, upload_cost
 
 LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
 CLIENTS = (2, 4, 8, 16, 32, 64)

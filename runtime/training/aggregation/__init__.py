@@ -10,7 +10,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, unknown_name
 from drlctl.runtime.training.aggregation.rules import CoordinateMedian, Krum, NormClipped, Rule, TrimmedMean, WeightedMean, values_of
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, Plain, ServerOptimiser, ServerState
-from drlctl.runtime.training.update import StateVector, Update, Vector, find_defect
+from drlctl.runtime.training.aggregation.update import StateVector, Update, Vector, find_defect
 
 __all__ = ["AGGREGATORS", "Aggregator", "find_aggregator"]
 

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.training.update import Update, Vector, find_defect
+from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 
 
 class Rule(Protocol):

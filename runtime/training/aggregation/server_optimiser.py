@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.training.update import Vector
+from drlctl.runtime.training.aggregation.update import Vector
 
 MOMENTUM = 0.9
 """b1 of FedAvgM and FedAdam."""

@@ -51,7 +51,7 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peer_offload import HandoverConfig
 from drlctl.runtime.protocol.streams import Streams
-from drlctl.runtime.training.tasks.federated import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps, Prepare, Prepared
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps, Prepare, Prepared
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import CONTROLLER, make_identity, tiny_manifest

@@ -11,10 +11,10 @@ from safetensors.numpy import load_file
 
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, TauSpec, TransferSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.training import flat
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.local import LocalTrainer
-from drlctl.runtime.training.trainer import make_job_network
+from drlctl.runtime.training.federated.trainer import make_job_network
 from tests.runtime.training.live import open_session
 
 JOB = FitJob(

@@ -8,8 +8,8 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import RoundRecord
-from drlctl.runtime.training.tau import ClientEstimate
-from drlctl.runtime.training.update import Update, UpdateHeader
+from drlctl.runtime.training.aggregation.update import Update, UpdateHeader
+from drlctl.runtime.training.tau.adaptive import ClientEstimate
 
 
 def update_of(delta: Sequence[float] | np.ndarray, client: str = "a", num_examples: int = 1, round_: int = 0) -> Update:

@@ -20,7 +20,7 @@ from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Ta
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.training.job_profile import job_digest
+from drlctl.runtime.training.profile.job_profile import job_digest
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.system.cluster import PublishedSystem

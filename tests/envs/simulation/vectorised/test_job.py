@@ -17,10 +17,10 @@ from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig
-from drlctl.runtime.training.convergence import ConvergenceModel
-from drlctl.runtime.training.job_profiler import profile_job
-from drlctl.runtime.training.recording import Recording
-from drlctl.runtime.training.tau_control import MORE_BYTES
+from drlctl.runtime.training.profile.convergence import ConvergenceModel
+from drlctl.runtime.training.profile.job_profiler import profile_job
+from drlctl.runtime.training.profile.recording import Recording
+from drlctl.runtime.training.tau.control import MORE_BYTES
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job

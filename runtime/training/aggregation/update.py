@@ -1,0 +1,125 @@
+"""A client's update of the global weights, and validation of vectors received from other nodes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.messages import UpdateHeader
+from drlctl.runtime.transport.codecs.payload import Payload, unpack
+
+__all__ = [
+    "Defect",
+    "StateVector",
+    "Update",
+    "UpdateHeader",
+    "Vector",
+    "credible_examples",
+    "find_defect",
+    "has_sound_metrics",
+    "read_vector",
+    "read_vectors",
+]
+
+Vector = np.ndarray
+"""Float32 [P]: the state of a network (layout: runtime/training/common/flat.py)."""
+
+
+class StateVector(np.ndarray):
+    """Float32 [P] with its layout: `num_trained` values with gradients, followed by running statistics.
+
+    Arithmetic preserves the layout. In a plain array, all values have gradients.
+    """
+
+    num_trained: int
+
+    @classmethod
+    def of(cls, values: Vector, num_trained: int) -> StateVector:
+        """A view of the values."""
+        vector = values.view(cls)
+        vector.num_trained = num_trained
+        return vector
+
+    def __array_finalize__(self, source: object) -> None:
+        """Numpy calls this for every new array; `source` is the array that it derives from."""
+        self.num_trained = getattr(source, "num_trained", self.size)
+
+
+FLOAT32 = np.dtype(np.float32)
+
+MAX_MEASURED = 1e15
+"""A petabyte, or thirty million years. Larger than any measurement of a round; sums of a thousand still fit into 64-bit integers."""
+MAX_LOSS = float(np.finfo(np.float32).max)
+
+Defect = Literal["wrong_shape", "wrong_dtype", "not_finite"]
+"""Reason why an update's array cannot be aggregated."""
+
+
+class Update(msgspec.Struct, frozen=True, kw_only=True):
+    """One client's contribution to one round: its local weights minus the global ones that it started from.
+
+    The array is not validated here, so that an invalid one can be refused with a reason (`find_defect`).
+    """
+
+    header: UpdateHeader
+    delta: Vector
+    """Float32 [P]. With secure aggregation, masked uint32 [P]."""
+
+
+MAX_CLAIM = 3
+"""Most examples of a client that count, relative to the median of the other clients. drlctl's own partitions have parts of equal size."""
+
+
+def credible_examples(claims: Mapping[str, int]) -> dict[str, int]:
+    """Client -> the number of examples that counts as its weight, because a client may claim any number.
+
+    With K clients, the share of one is at most MAX_CLAIM / (MAX_CLAIM + K - 1) if the others have equal numbers.
+    """
+    if len(claims) < 2:
+        return dict(claims)
+    in_order, credible = sorted(claims.values()), {}
+    for name, claim in claims.items():
+        others = in_order.copy()
+        others.remove(claim)
+        credible[name] = min(claim, MAX_CLAIM * others[(len(others) - 1) // 2])
+    return credible
+
+
+def find_defect(delta: np.ndarray, num_parameters: int, dtype: np.dtype[Any] = FLOAT32) -> Defect | None:
+    """Reason why the array is not a vector [num_parameters] of finite values with this dtype; None if it is."""
+    if delta.shape != (num_parameters,):
+        return "wrong_shape"
+    if delta.dtype != dtype:
+        return "wrong_dtype"
+    return None if np.isfinite(delta).all() else "not_finite"
+
+
+def _is_measured(value: float) -> bool:
+    """Whether the value is a possible duration, energy or number of bytes."""
+    return 0.0 <= value <= MAX_MEASURED
+
+
+def has_sound_metrics(metrics: Mapping[str, float]) -> bool:
+    """Whether the metrics have a loss that is a finite float32, and only possible measurements besides."""
+    others = (value for name, value in metrics.items() if name != "loss")
+    return abs(metrics.get("loss", math.nan)) <= MAX_LOSS and all(map(_is_measured, others))
+
+
+def read_vectors(payload: Payload) -> list[Vector]:
+    """The tensors of a message if all are finite float32 vectors, otherwise an empty list."""
+    try:
+        tensors = unpack(payload).tensors
+    except MalformedMessage:
+        return []
+    return tensors if all(find_defect(tensor, tensor.size) is None for tensor in tensors) else []
+
+
+def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
+    """The only tensor of a message if it is a finite float32 [num_parameters], otherwise None."""
+    vectors = read_vectors(payload)
+    return vectors[0] if len(vectors) == 1 and find_defect(vectors[0], num_parameters) is None else None

@@ -1,0 +1,106 @@
+"""The client in centralised training: uploads its examples in chunks, as the server requests them.
+
+Join ──Wanted──► PackExamples ──► PackedExamples ──► Upload ──Wanted──► ... ──Wanted (all)──► Uploaded
+The client keeps no state about sent chunks. After a loss it joins again, and the server's answer says where to continue.
+"""
+
+from __future__ import annotations
+
+from drlctl.runtime.messages import FitJob, FitReport, Join, Upload, Uploaded, Wanted
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.central.tasks import PackedExamples, PackExamples
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.federated.client import REJOIN_S
+from drlctl.runtime.training.federated.rounds import transfer_ids
+from drlctl.runtime.training.federated.tasks import Prepared, TrainerResult
+
+REMIND_S = 5.0
+"""Interval between Joins after a complete upload, in case the server was restarted without the examples."""
+
+
+class CentralClient(RoleBase):
+    """One client of one job."""
+
+    def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
+        super().__init__(job, ports)
+        self._num_examples = prepared.num_examples
+        self._ids = transfer_ids()
+        self._pending: int | None = None
+        """First example of the chunk being packed or sent."""
+        self._transfer: int | None = None
+        self._num_held = 0
+        self._join_at_s = 0.0
+        self._joules = 0.0
+
+    # ------------------------------------------------------------ events
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """The server's next request."""
+        message = event.message
+        if event.source != "up" or not isinstance(message, Wanted) or message.client != self._ports.name:
+            return []
+        self._num_held = message.first
+        if message.first >= self._num_examples:
+            return self._on_complete(event.at_s)
+        if message.first == self._pending and event.at_s < self._join_at_s:
+            return []
+        self._pending, self._join_at_s = message.first, event.at_s + self._job.step_deadline_s
+        return [PackExamples(job=self._job.name, first=message.first)]
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """Send the packed chunk."""
+        if not isinstance(result, PackedExamples) or result.first != self._pending or result.error:
+            return []
+        transfer_id = next(self._ids)
+        message = Upload(request_id=transfer_id, job=self._job.name, client=self._ports.name, first=result.first, total=self._num_examples)
+        sent = self._ports.up(transfer_id, message, result.payload, at_s)
+        if sent is None:
+            self._lost(at_s)
+            return []
+        self._transfer, self._join_at_s = transfer_id, at_s + self._job.step_deadline_s + 4 * sent.sending_s  # two links, there and back
+        self._joules += self._ports.joules(0.0, sent.num_bytes, sent.sending_s)
+        return [sent.send]
+
+    def tick(self, at_s: float) -> list[Instruction]:
+        """Send a Join: until the first answer, after a missing answer, and at intervals once all examples are uploaded."""
+        if at_s < self._join_at_s:
+            return []
+        self._pending = None
+        self._join_at_s = at_s + (REJOIN_S if self._num_held < self._num_examples else REMIND_S)
+        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=self._num_examples), at_s)
+
+    def on_upstream_lost(self, at_s: float) -> list[Instruction]:
+        """The current chunk may be lost."""
+        self._lost(at_s)
+        return []
+
+    def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
+        """The chunk was not sent."""
+        if transfer_id == self._transfer:
+            self._lost(at_s)
+        return []
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """Time of the next Join."""
+        return self._join_at_s
+
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """`training` once the server has all examples."""
+        complete = self._num_held >= self._num_examples
+        return FitReport(request_id=request_id, job=self._job.name, phase="training" if complete else "joining", round=0)
+
+    # ------------------------------------------------------------ details
+
+    def _on_complete(self, at_s: float) -> list[Instruction]:
+        self._pending, self._join_at_s = None, at_s + REMIND_S
+        if not self._joules:
+            return []
+        sent = self._ports.up_control(Uploaded(job=self._job.name, client=self._ports.name, joules=self._joules), at_s)
+        self._joules = 0.0 if sent else self._joules
+        return sent
+
+    def _lost(self, at_s: float) -> None:
+        self._pending = None
+        self._join_at_s = min(self._join_at_s, at_s + REJOIN_S)

@@ -1,0 +1,109 @@
+"""Examples uploaded by clients, at the server of a centralised job.
+
+Each client's examples are stored from the first on without a gap. With a folder, every chunk is a file, so that a restarted server resumes
+the uploads.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+import msgspec
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.training.central.tasks import Held
+
+SUFFIX = ".examples.safetensors"
+
+
+class ReceivedExamples:
+    """Examples by client. `like` has examples of the same job, for checks of shape and dtype."""
+
+    def __init__(self, like: Examples, num_classes: int, folder: Path | None) -> None:
+        self._like, self._num_classes, self._folder = like, num_classes, folder
+        self._segments: dict[str, list[Examples]] = {}
+        self._totals: dict[str, int] = {}
+        if folder is not None and folder.is_dir():
+            for path in sorted(folder.iterdir()):
+                if path.is_dir():
+                    self._read(path)
+
+    def held(self, client: str) -> Held:
+        """Number of examples received from a client, and its total."""
+        num = sum(len(segment.labels) for segment in self._segments.get(client, ()))
+        return Held(num=num, total=self._totals.get(client, 0))
+
+    def all_held(self) -> dict[str, Held]:
+        """The same for every client that has sent examples."""
+        return {client: self.held(client) for client in self._segments}
+
+    def add(self, client: str, first: int, total: int, segment: Examples) -> int:
+        """Store a chunk if it is the next one. Returns the number of new bytes, 0 for a chunk that was already stored.
+
+        If the client's total has changed, its data have changed, and its old examples are dropped.
+        Raises InvalidTensor for another shape or dtype, OSError if the disk is full.
+        """
+        self._check(segment, first, total)
+        if self._totals.get(client, total) != total:
+            self._forget(client)
+        if first != self.held(client).num:
+            return 0
+        if self._folder is not None:
+            tensors = {"images": segment.array, "labels": segment.labels, "total": np.array(total)}
+            write_atomically(self._folder / _folder_name(client) / f"{first}{SUFFIX}", save(tensors))
+        self._segments.setdefault(client, []).append(segment)
+        self._totals[client] = total
+        return segment.array.nbytes + segment.labels.nbytes
+
+    def joined(self, clients: tuple[str, ...]) -> Examples:
+        """All examples of these clients, in this order."""
+        segments = [segment for client in clients for segment in self._segments[client]]
+        return Examples(
+            images=np.concatenate([segment.images for segment in segments]), labels=np.concatenate([segment.labels for segment in segments])
+        )
+
+    def _check(self, segment: Examples, first: int, total: int) -> None:
+        images, labels, like = segment.images, segment.labels, self._like.images
+        if images.dtype != like.dtype or images.shape[1:] != like.shape[1:] or labels.dtype != np.int64:
+            raise InvalidTensor(
+                f"expected examples {like.dtype}{list(like.shape[1:])} with int64 labels, "
+                f"got {images.dtype}{list(images.shape[1:])} with {labels.dtype}"
+            )
+        if labels.shape != images.shape[:1] or not labels.size or first + labels.size > total:
+            raise InvalidTensor(f"{images.shape[:1]} images and {labels.shape} labels from index {first} do not fit into {total} examples")
+        if not 0 <= labels.min() <= labels.max() < self._num_classes:
+            raise InvalidTensor(f"labels must be in 0..{self._num_classes - 1}, got {labels.min()}..{labels.max()}")
+        if images.dtype.kind == "f" and not np.isfinite(images).all():
+            raise InvalidTensor("examples have infinities or NaN")
+
+    def _forget(self, client: str) -> None:
+        self._segments.pop(client, None)
+        self._totals.pop(client, None)
+        if self._folder is not None:
+            for path in (self._folder / _folder_name(client)).glob(f"*{SUFFIX}"):
+                path.unlink(missing_ok=True)
+
+    def _read(self, path: Path) -> None:
+        """Load the chunks up to the first missing or unreadable one. The client sends the rest again."""
+        client = unquote(path.name)
+        while (file := path / f"{self.held(client).num}{SUFFIX}").is_file():
+            try:
+                tensors = load(file.read_bytes())
+                segment, total = Examples(images=tensors["images"], labels=tensors["labels"]), int(tensors["total"])
+                self._check(segment, self.held(client).num, total)
+            except (SafetensorError, KeyError, TypeError, InvalidTensor, msgspec.ValidationError):
+                return
+            self._segments.setdefault(client, []).append(segment)
+            self._totals[client] = total
+
+
+def _folder_name(client: str) -> str:
+    """The client's name as a folder name, without slashes or a leading dot, so that it cannot point outside the job's folder."""
+    name = quote(client, safe="")
+    return f"%2E{name[1:]}" if name.startswith(".") else name

@@ -1,0 +1,123 @@
+"""Trainers of centralised jobs: clients upload their examples, and the server trains on all of them.
+
+A round is `tau` steps of K B examples, where K clients have uploaded theirs and B is the job's batch size. A federated round of K clients
+has as many sequential steps and as many examples, so that records compare round by round. With tau 1, equal parts and FedAvg, both take the
+same expected step.
+Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 2 (FedSGD).
+"""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput, InvalidTensor
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.training.central.received_examples import ReceivedExamples
+from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.federated.tasks import Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.federated.trainer import Trainer, evaluate_network
+from drlctl.runtime.transport.codecs.payload import pack, unpack
+
+CHUNK_BYTES = 1 << 20
+"""Bytes of images in one message. Small, so that a lost message costs little and requests pass between messages on a slow link."""
+OPTIMISER_NAME = "optimiser.safetensors"
+
+
+class ExampleSource:
+    """A client's trainer in a centralised job. It has examples and no network."""
+
+    def __init__(self, prepare: Prepare) -> None:
+        self._examples = load_job_data(prepare.job.data).part(prepare.client)
+        self.prepared = Prepared(job=prepare.job.name, num_examples=len(self._examples.labels))
+        """The node's answer to `Prepare`."""
+
+    def pack(self, task: PackExamples) -> PackedExamples:
+        """As many examples as fit into one message, at least one. Raises InvalidInput if `task.first` is out of range."""
+        images, labels = self._examples.array, self._examples.labels
+        if not 0 <= task.first < len(labels):
+            raise InvalidInput(f"examples are numbered 0..{len(labels) - 1}, got {task.first}")
+        stop = task.first + max(1, CHUNK_BYTES // max(1, images[0].nbytes))
+        return PackedExamples(job=task.job, first=task.first, payload=pack([images[task.first : stop], labels[task.first : stop]]))
+
+
+class CentralRootTrainer(Trainer):
+    """The server's trainer in a centralised job."""
+
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        super().__init__(prepare, after_step)
+        data = load_job_data(prepare.job.data)
+        raw = self._folder / "examples" if self._folder is not None else None
+        self._received = ReceivedExamples(data.test, len(data.classes), raw)
+        self._steps: LocalTrainer | None = None
+        self._clients: tuple[str, ...] = ()
+        self._saved_steps = self._read_steps()
+        self.prepared = msgspec.structs.replace(self.prepared, held=self._received.all_held())
+
+    def store(self, task: StoreExamples) -> StoredExamples:
+        """Store a chunk of examples. If it is malformed or the disk is full, the result has an error."""
+        error, new_bytes = "", 0
+        try:
+            tensors = unpack(task.payload).tensors
+            if len(tensors) != 2:
+                raise InvalidTensor(f"expected images and labels, got {len(tensors)} tensors")
+            segment = Examples(images=tensors[0].copy(), labels=tensors[1].copy())
+            new_bytes = self._received.add(task.client, task.first, task.total, segment)
+        except (InvalidTensor, ValueError, OSError) as exc:
+            error = str(exc)
+        held = self._received.held(task.client)
+        return StoredExamples(job=task.job, client=task.client, held=held, new_bytes=new_bytes, error=error)
+
+    def central_steps(self, task: CentralSteps) -> CentralDone:
+        """Train and evaluate. Raises InvalidTensor if the weights are no longer finite."""
+        began_s = time.perf_counter()
+        result = self._trainer_of(task.clients).run(task.weights, task.tau, lambda kind: self._after_step(task.round, kind))
+        compute_s = time.perf_counter() - began_s
+        weights = flat.to_vector(self._network)
+        if not np.isfinite(weights).all():
+            raise InvalidTensor(f"weights have infinities or NaN after round {task.round}; lower the learning rate")
+        accuracy = loss = None
+        if task.evaluate and self._test is not None:
+            accuracy, loss = evaluate_network(self._network, self._test)
+        return CentralDone(
+            job=task.job, round=task.round, weights=weights, loss=result.loss, accuracy=accuracy, test_loss=loss, compute_s=compute_s
+        )
+
+    def save(self, task: Save) -> Saved:
+        """Write the optimiser's state first, because the records, written last, name its file. Raises OSError."""
+        if self._folder is None or self._steps is None:
+            return super().save(task)
+        name = f"{task.attempt}.{OPTIMISER_NAME}"
+        write_atomically(self._folder / name, self._steps.save())
+        saved = super().save(task)
+        for old in self._folder.glob(f"*.{OPTIMISER_NAME}"):
+            if old.name != name:
+                old.unlink(missing_ok=True)
+        return saved
+
+    def _read_steps(self) -> bytes:
+        """The optimiser's state from an earlier start of the job; empty if there is none."""
+        if self._folder is None or not self.prepared.records:
+            return b""
+        try:
+            return (self._folder / f"{self.prepared.attempt}.{OPTIMISER_NAME}").read_bytes()
+        except OSError as exc:
+            raise InvalidCheckpoint(f"cannot read the optimiser's state of job {self._job.name!r}: {exc}") from exc
+
+    def _trainer_of(self, clients: tuple[str, ...]) -> LocalTrainer:
+        """The trainer on these clients' examples. The optimiser's state is kept when examples of more clients arrive."""
+        if self._steps is None or clients != self._clients:
+            if self._steps is not None:
+                self._saved_steps = self._steps.save()
+            spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
+            self._steps, self._clients = LocalTrainer(self._network, self._received.joined(clients), spec), clients
+            if self._saved_steps:
+                self._steps.load(self._saved_steps)
+        return self._steps

@@ -1,0 +1,83 @@
+"""Flat weight vectors: a module's weights and running statistics as one float32 vector.
+
+    [ trainable parameters, in named order | saved floating-point buffers, in named order ]
+
+The first part has gradients. The second has the running means and variances of batch normalisation; without them, the averaged weights
+would be evaluated with one client's statistics. Momentum, compression with error feedback, clipping and distances between clients apply
+only to the first part. Frozen parameters and everything inside frozen modules are left out, because all nodes have the same, and so are
+integer buffers (counts of batches). A running variance below 0 is read back as 0.
+Source: averaging the whole state: McMahan et al., AISTATS 2017 (arXiv:1602.05629), algorithm 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+from torch import nn
+
+from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.training.aggregation.update import StateVector
+
+
+def num_elements(network: nn.Module) -> int:
+    """Length of the vector."""
+    return sum(tensor.numel() for tensor in _tensors(network))
+
+
+def num_trainable(network: nn.Module) -> int:
+    """Length of the first part, the parameters with gradients."""
+    return sum(parameter.numel() for parameter in trainable(network))
+
+
+def trainable(network: nn.Module) -> list[nn.Parameter]:
+    """The trainable parameters, in the vector's order."""
+    return [parameter for parameter in network.parameters() if parameter.requires_grad]
+
+
+def to_vector(network: nn.Module) -> StateVector:
+    """float32 [n], a copy. Raises InvalidTensor for weights of another dtype."""
+    tensors = _tensors(network)
+    if any(tensor.dtype != torch.float32 for tensor in tensors):
+        raise InvalidTensor(f"weights must be float32, got {sorted({str(tensor.dtype) for tensor in tensors})}")
+    values = np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
+    return StateVector.of(values, num_trainable(network))
+
+
+def from_vector(network: nn.Module, vector: np.ndarray) -> None:
+    """Write float32 [n] into the module, in place. Raises InvalidTensor for another length, infinities and NaN."""
+    tensors = _tensors(network)
+    expected = sum(tensor.numel() for tensor in tensors)
+    if vector.shape != (expected,) or vector.dtype != np.float32 or not np.isfinite(vector).all():
+        raise InvalidTensor(f"expected finite float32 [{expected}] weights, got {vector.dtype}{list(vector.shape)}")
+    parts = np.split(vector, np.cumsum([tensor.numel() for tensor in tensors])[:-1])
+    with torch.no_grad():
+        for tensor, part in zip(tensors, parts, strict=True):
+            tensor.copy_(torch.tensor(part).view_as(tensor))
+        for module in network.modules():
+            variance = getattr(module, "running_var", None)
+            if isinstance(variance, torch.Tensor):
+                variance.clamp_(min=0.0)
+
+
+def gradient_vector(network: nn.Module) -> np.ndarray:
+    """float32 [num_trainable]: the gradients of the last backward pass; 0 where there is none."""
+    parts = [np.zeros(p.numel(), np.float32) if p.grad is None else p.grad.numpy().ravel() for p in trainable(network)]
+    return np.concatenate([np.zeros(0, dtype=np.float32), *parts])
+
+
+def _tensors(network: nn.Module) -> list[torch.Tensor]:
+    return [*trainable(network), *_buffers(network)]
+
+
+def _buffers(network: nn.Module) -> Iterator[torch.Tensor]:
+    saved, frozen = network.state_dict(keep_vars=True), set[nn.Module]()
+    for prefix, module in network.named_modules():
+        parameters = list(module.parameters())
+        if module in frozen or (parameters and not any(parameter.requires_grad for parameter in parameters)):
+            frozen.update(module.children())
+            continue
+        for name, buffer in module.named_buffers(recurse=False):
+            if buffer.is_floating_point() and f"{prefix}.{name}".removeprefix(".") in saved:
+                yield buffer

@@ -1,0 +1,54 @@
+"""The base class of roles in training jobs. By default a role ignores events."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+
+from drlctl.runtime.messages import Declined, FitJob, FitReport
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.federated.tasks import TrainerResult
+
+MAX_REASON_CHARS = 500
+
+
+class RoleBase(ABC):
+    """A role as a state machine. Callers pass in times of the node's monotonic clock."""
+
+    def __init__(self, job: FitJob, ports: Ports) -> None:
+        self._job, self._ports = job, ports
+
+    @abstractmethod
+    def on_message(self, event: Received) -> list[Instruction]:
+        """A message of the job has arrived."""
+
+    @abstractmethod
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """Progress of the job on this node. The server adds the records of rounds after `since_round`."""
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """The trainer has finished a task."""
+        return []
+
+    def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
+        """A payload to the node above was not sent."""
+        return []
+
+    def on_upstream_lost(self, at_s: float) -> list[Instruction]:
+        """The node above does not respond."""
+        return []
+
+    def tick(self, at_s: float) -> list[Instruction]:
+        """`next_tick_at_s` has been reached."""
+        return []
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """Time at which `tick` is due; infinite if never."""
+        return math.inf
+
+    def _decline(self, number: int, reason: str, at_s: float, client: str = "") -> list[Instruction]:
+        """Report to the node above that this client, or `client` below it, will send no update in the round."""
+        declined = Declined(job=self._job.name, client=client or self._ports.name, round=number, message=reason[:MAX_REASON_CHARS])
+        return self._ports.up_control(declined, at_s)

@@ -1,0 +1,172 @@
+"""The client in federated learning: takes local steps on its own data in each round, and sends the update.
+
+Join (repeated) ──Round──► LocalSteps ──► LocalDone ──► Contribution or Declined
+                                   └── deadline passed, or a newer round ──► CancelLocal
+"""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from drlctl.runtime.messages import MASKED, Ack, Contribution, FitJob, FitPhase, FitReport, JobView, Join, Round
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.federated.job_view import ClientJobView
+from drlctl.runtime.training.federated.rounds import transfer_ids
+from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps, Prepared, StepsTaken, TrainerResult
+from drlctl.runtime.transport.codecs.payload import Payload
+
+REJOIN_S = 1.0
+"""Interval between Joins of an idle client, in case the aggregator was restarted or a Round was lost."""
+
+
+class Client(RoleBase):
+    """One client of one job."""
+
+    def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
+        super().__init__(job, ports)
+        self._name, self._num_examples = ports.name, prepared.num_examples
+        self._ids = transfer_ids()
+        self._round: Round | None = None
+        self._arrived_at_s = 0.0
+        self._num_rounds, self._last_round = 0, -1
+        self._join_at_s = 0.0
+        self._transfer: int | None = None
+        self._sent_round = -1
+        self._answer: tuple[Contribution, Payload] | None = None
+        self._is_lost = False
+        self._sent_bytes, self._sending_s = 0, 0.0
+        self._base_digest = prepared.base_digest
+        self.job_view = ClientJobView()
+        """Progress of the job, for decisions about requests on this node."""
+
+    # ------------------------------------------------------------ events
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """Rounds from the aggregator."""
+        message = event.message
+        if event.source != "up" or not isinstance(message, Round) or message.client != self._name:
+            return []
+        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        self._join_at_s = math.inf
+        if self._round is not None and message.round == self._round.round:
+            return out  # a repeated message of the current round
+        if self._round is None and message.round == self._last_round:
+            self._join_at_s = event.at_s + REJOIN_S
+            return [*out, *self._send_again(event.at_s)]  # a repeated message of the last round
+        if self._round is not None:
+            out.append(CancelLocal(round=self._round.round))
+        self._round, self._arrived_at_s = message, event.at_s
+        self.job_view.begin(message, event.at_s)
+        steps = LocalSteps(
+            job=self._job.name,
+            round=message.round,
+            tau=message.tau,
+            weights=event.payload,
+            compare=message.compare,
+            sent_round=self._sent_round,
+            num_rounds=message.num_rounds,
+        )
+        return [*out, *self._begin(steps)]
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """Send the update once the local steps are done."""
+        if isinstance(result, StepsTaken):
+            self.job_view.advance(result.round, result.num_steps)
+            return []
+        if not isinstance(result, LocalDone) or self._round is None or result.round != self._round.round:
+            return []
+        self._base_digest = result.base_digest
+        number, tau, self._round = self._round.round, self._round.tau, None
+        self.job_view.advance(number, tau)
+        self._last_round, self._join_at_s = number, at_s + REJOIN_S
+        if result.header is None:
+            return self._decline(number, result.error, at_s)
+        return self._contribute(result, at_s)
+
+    def tick(self, at_s: float) -> list[Instruction]:
+        """Send a Join, or cancel local steps whose update would be late."""
+        if at_s >= self._round_ends_at_s and self._round is not None:
+            number, self._round = self._round.round, None
+            self._last_round, self._join_at_s = number, at_s + REJOIN_S
+            return [CancelLocal(round=number)]
+        if at_s < self._join_at_s:
+            return []
+        message = Join(job=self._job.name, client=self._name, num_examples=self._num_examples, base=self._base_digest)
+        self._join_at_s = at_s + REJOIN_S
+        return self._ports.up_control(message, at_s)
+
+    def on_upstream_lost(self, at_s: float) -> list[Instruction]:
+        """The last update may be lost. Current local steps continue, because their update may still count."""
+        self._is_lost = True
+        return []
+
+    def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
+        """The update was not sent, so the compressor's state after it is discarded."""
+        if transfer_id == self._transfer:
+            self._sent_round, self._is_lost = -1, True
+        return []
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """Time of the next Join, or the round's deadline."""
+        return min(self._join_at_s, self._round_ends_at_s)
+
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """The phase and the number of rounds, without records."""
+        phase: FitPhase = "training" if self._num_rounds or self._round is not None else "joining"
+        tau = self._round.tau if self._round is not None else 0
+        return FitReport(request_id=request_id, job=self._job.name, phase=phase, round=self._num_rounds, tau=tau)
+
+    def view(self, at_s: float) -> JobView | None:
+        """Progress of the job, for decisions about requests on this node."""
+        return self.job_view.view(at_s, self._ports.unacknowledged_bytes(self._transfer) if self._transfer is not None else 0)
+
+    # ------------------------------------------------------------ details
+
+    def _begin(self, steps: LocalSteps) -> list[Instruction]:
+        """First instructions of a round."""
+        return [steps]
+
+    @property
+    def _round_ends_at_s(self) -> float:
+        """The round's deadline. Later updates would be refused."""
+        return self._arrived_at_s + self._round.reply_within_s if self._round is not None else math.inf
+
+    def _contribute(self, done: LocalDone, at_s: float) -> list[Instruction]:
+        self._num_rounds += 1
+        return self._send(self._describe(done, at_s), done.payload, at_s)
+
+    def _describe(self, done: LocalDone, at_s: float) -> Contribution:
+        """The message that an update's payload follows."""
+        assert done.header is not None
+        joules = self._ports.joules(done.compute_s, self._sent_bytes, self._sending_s)  # `_sending_s` is of the last update
+        measured = {"dwell_s": at_s - self._arrived_at_s, "compute_s": done.compute_s, "joules": joules}
+        header = msgspec.structs.replace(done.header, metrics=done.header.metrics | measured)
+        return Contribution(
+            request_id=next(self._ids),
+            job=self._job.name,
+            header=header,
+            compressor=MASKED if self._job.secure_aggregation else self._job.compressor,
+            parameters=done.parameters,
+            estimate=done.estimate,
+        )
+
+    def _send(self, message: Contribution, payload: Payload, at_s: float) -> list[Instruction]:
+        self._answer = message, payload
+        sent = self._ports.up(message.request_id, message, payload, at_s)
+        self._sent_round, self._is_lost = message.header.round if sent is not None else -1, sent is None
+        if sent is None:
+            return []
+        self._transfer, self._sent_bytes, self._sending_s = message.request_id, sent.num_bytes, sent.sending_s
+        return [sent.send]
+
+    def _send_again(self, at_s: float) -> list[Instruction]:
+        """Repeat the last update if it may be lost. The aggregator accepts only one."""
+        if self._answer is None or not self._is_lost or self._answer[0].header.round != self._last_round:
+            return []
+        message, payload = self._answer
+        return self._send(msgspec.structs.replace(message, request_id=next(self._ids)), payload, at_s)

@@ -1,0 +1,400 @@
+"""One federated round at a time among the clients below: send weights, and collect updates until a quorum or the deadline.
+
+join ──► [joined] ──open──► [open] ──closed──► take ──► Collected
+                              │ Contribution ─Ack─► Decode ─► Decoded ─► RoundState
+                              └─ deadline without quorum ──► failed
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Declined, FitJob, Join, Masking, Round
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.aggregation.update import Update, credible_examples
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
+from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniformly
+from drlctl.runtime.training.federated.tasks import Decode, Decoded
+from drlctl.runtime.training.tau.adaptive import ClientEstimate
+from drlctl.runtime.training.transfer.base_model import BaseModel
+from drlctl.runtime.transport.codecs.payload import Payload, pack
+from drlctl.runtime.transport.retry import RetransmissionTimer
+
+TRANSFER_BASE = NUM_REQUEST_IDS
+"""First id of training transfers, above all ids of requests and probes."""
+
+AGAIN_S = 2.0
+"""Minimum time before weights are sent again to an idle client, because its update or the weights may still be in transit."""
+
+RoundsPhase = Literal["idle", "open", "closed", "failed"]
+
+
+def transfer_ids(start: int = TRANSFER_BASE) -> itertools.count[int]:
+    """Ids of one node's training transfers."""
+    return itertools.count(start)
+
+
+class RoundInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """Progress of the job, sent to clients with the weights."""
+
+    num_rounds: int = 0
+    loss: float | None = None
+    drift: float | None = None
+
+
+NO_INFO = RoundInfo()
+
+
+@dataclass(slots=True)
+class Member:
+    """A client that has joined."""
+
+    peer: bytes = b""
+    num_examples: int = 0
+    sent_at_s: float = 0.0
+    """Time at which the weights of the current round were sent."""
+    heard_at_s: float = 0.0
+    """Arrival of the contribution to the current round; 0 before."""
+    base_digest: str = ""
+    """Digest of the base that the client has, as far as known."""
+    timer: RetransmissionTimer = field(default_factory=lambda: RetransmissionTimer(AGAIN_S))
+    """Retry timer for the weights of the current round."""
+
+
+class Collected(msgspec.Struct, frozen=True, kw_only=True):
+    """The updates of a closed round, with its measurements."""
+
+    updates: tuple[Update, ...]
+    sampled: float
+    """Share of the joined clients that were sampled."""
+    estimates: tuple[ClientEstimate, ...]
+    gradients: tuple[np.ndarray, ...]
+    clients: tuple[str, ...]
+    missing: tuple[str, ...]
+    refused: dict[str, int]
+    loss: float
+    compute_s: float
+    """Duration of the local steps of the last client to answer."""
+    transfer_s: float
+    """Transfer time of the same client: the time until its answer, minus the time that the client held the round."""
+    lasted_s: float
+    up_bytes: int
+    down_bytes: int
+    sums: dict[str, float]
+    """Sums of the accepted clients' metrics."""
+
+
+@dataclass(slots=True)
+class _Open:
+    state: RoundState
+    opened_at_s: float
+    tau: int
+    compare: bool
+    weights: np.ndarray
+    info: RoundInfo
+    sampled: float
+    up_bytes: int = 0
+    down_bytes: int = 0
+    decoding: set[str] = field(default_factory=set)
+    estimates: dict[str, tuple[ClientEstimate, np.ndarray]] = field(default_factory=dict)
+    unreadable: int = 0
+
+
+class Rounds:
+    """Rounds of one job at a server or edge aggregator."""
+
+    def __init__(self, job: FitJob, clients: Sequence[str], num_parameters: int, ports: Ports) -> None:
+        self._job, self._expected, self._num_parameters, self._ports = job, tuple(clients), num_parameters, ports
+        self._members: dict[str, Member] = {}
+        self._open: _Open | None = None
+        self._ids = transfer_ids()
+        self._attempts = (0, 0)
+        """(finished rounds, attempts at the next)."""
+        self.base: BaseModel | None = None
+        """Sent with a round to clients that do not have it."""
+
+    # ------------------------------------------------------------ joined clients
+
+    @property
+    def joined(self) -> tuple[str, ...]:
+        """Names of the joined clients, in the job's order."""
+        return tuple(name for name in self._expected if name in self._members)
+
+    @property
+    def num_expected(self) -> int:
+        """Number of clients that the job expects here."""
+        return len(self._expected)
+
+    @property
+    def complete(self) -> bool:
+        """Whether all clients have joined."""
+        return len(self._members) == len(self._expected)
+
+    @property
+    def num_examples(self) -> int:
+        """Examples of all joined clients."""
+        return sum(member.num_examples for member in self._members.values())
+
+    @property
+    def quorum(self) -> int:
+        """Minimum number of clients for a successful round."""
+        return self._quorum(self._num_drawn(len(self._expected)))
+
+    def join(self, join: Join, peer: bytes, at_s: float) -> list[Instruction]:
+        """A client has joined, for the first time or again. It gets the weights of the current round again if they seem lost.
+
+        Clients without examples cannot send updates and are ignored.
+        """
+        if join.client not in self._expected or join.num_examples < 1:
+            return []
+        name, current = join.client, self._open
+        member = self._members.setdefault(name, Member())
+        is_other = member.peer != peer  # another process, which has not received the weights
+        member.peer, member.num_examples, member.base_digest = peer, join.num_examples, join.base
+        if (
+            current is None
+            or at_s >= current.state.config.deadline_at_s
+            or name in current.decoding
+            or not current.state.is_waiting_for(name)
+        ):
+            return []
+        if is_other:
+            member.timer = RetransmissionTimer(AGAIN_S)
+            member.timer.send(at_s)
+        elif at_s < member.timer.due_at_s:
+            return []
+        else:
+            member.timer.send_again(at_s)
+        return [self._hand_out(current, name, at_s)]
+
+    # ------------------------------------------------------------ one round
+
+    @property
+    def phase(self) -> RoundsPhase:
+        """`closed` until `take`, `failed` until the next `open`."""
+        if self._open is None:
+            return "idle"
+        phase = self._open.state.phase
+        if phase in {"closed", "failed"} and self._open.decoding:
+            return "open"  # updates that arrived in time are still being decoded
+        return phase if phase != "taken" else "idle"
+
+    def open(
+        self,
+        number: int,
+        weights: np.ndarray,
+        tau: int,
+        at_s: float,
+        *,
+        compare: bool = False,
+        within_s: float = math.inf,
+        info: RoundInfo = NO_INFO,
+    ) -> list[Instruction]:
+        """Sample clients and send them the weights float32 [P]. At least a quorum must have joined.
+
+        The round ends after the job's `round_deadline_s`, or `within_s` if that is earlier.
+        """
+        attempt, stragglers = self._count_attempt(info.num_rounds), self._job.stragglers
+        # every node has the job's seed, but differential privacy assumes that the sample is secret
+        rng = np.random.default_rng([self._job.seed, info.num_rounds, attempt] if self._job.privacy is None else None)
+        drawn = sample_uniformly(self.joined, min(self._num_drawn(len(self._expected)), len(self._members)), rng)
+        config = RoundConfig(
+            round=number,
+            clients=drawn,
+            num_parameters=self._num_parameters,
+            quorum=min(self._quorum(len(drawn)), len(drawn)),
+            enough=min(stragglers.num_needed(len(self._expected)), len(drawn)) if stragglers is not None else None,
+            deadline_at_s=at_s + min(self._job.round_deadline_s, within_s),
+            masked=self._job.secure_aggregation,
+        )
+        self._on_drawn(number, drawn, at_s)
+        self._open = current = _Open(
+            state=RoundState(config),
+            opened_at_s=at_s,
+            tau=tau,
+            compare=compare,
+            weights=weights,
+            info=info,
+            sampled=len(drawn) / len(self._members),
+        )
+        for name in drawn:
+            self._members[name].timer.send(at_s)
+        return [self._hand_out(current, name, at_s) for name in drawn]
+
+    def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
+        """Acknowledge an update and decode it."""
+        name, current = contribution.header.client, self._open
+        out: list[Instruction] = [self._ports.down_control(event.peer, Ack(request_id=contribution.request_id), event.at_s)]
+        if current is None or name not in self._members:
+            return out
+        current.up_bytes += event.num_bytes
+        reason = current.state.reason_against(contribution.header, event.at_s) or ("duplicate" if name in current.decoding else None)
+        if reason is not None:
+            current.state.refuse(reason)
+            return out
+        current.decoding.add(name)
+        member = self._members[name]
+        member.heard_at_s, member.base_digest = event.at_s, self._base_digest  # the client needed the base for its update
+        return [*out, Decode(contribution=contribution, payload=event.payload)]
+
+    def on_decoded(self, decoded: Decoded) -> None:
+        """Offer a decoded update to the round."""
+        current = self._open
+        if current is None or decoded.round != current.state.config.round or decoded.client not in current.decoding:
+            return
+        current.decoding.discard(decoded.client)
+        heard_at_s = self._members[decoded.client].heard_at_s
+        if decoded.update is None:
+            current.unreadable += 1
+            current.state.give_up_on(decoded.client, heard_at_s)
+            return
+        if current.compare and not _is_sound(decoded):
+            current.state.refuse("bad_metrics")
+            current.state.give_up_on(decoded.client, heard_at_s)
+        elif current.state.offer(decoded.update, heard_at_s) is not None:
+            current.state.give_up_on(decoded.client, heard_at_s)
+        else:
+            self._members[decoded.client].timer.answered(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
+            if current.compare and decoded.estimate is not None and decoded.gradient is not None:
+                current.estimates[decoded.client] = (decoded.estimate, decoded.gradient)
+
+    def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
+        """A client will not send an update. It may lack the base."""
+        if declined.client in self._members:
+            self._members[declined.client].base_digest = ""
+        if self._open is not None and declined.round == self._open.state.config.round:
+            self._open.state.give_up_on(declined.client, at_s)
+        return []
+
+    def poll(self, at_s: float) -> list[Instruction]:
+        """Check the deadline."""
+        if self._open is not None and not self._open.decoding:
+            self._open.state.poll(at_s)
+        return []
+
+    @property
+    def failure(self) -> str:
+        """Reason for the failed round."""
+        return "no quorum by the deadline"
+
+    @property
+    def deadline_at_s(self) -> float:
+        """Deadline of the current round. Infinite if there is none, or while updates that arrived in time are being decoded."""
+        current = self._open
+        is_due = current is not None and current.state.phase == "open" and not current.decoding
+        return current.state.config.deadline_at_s if current is not None and is_due else math.inf
+
+    def take(self, at_s: float) -> Collected:
+        """The result of the closed round. Call it once."""
+        current = self._open
+        assert current is not None
+        assert self.phase == "closed"
+        updates = current.state.take()
+        clients = tuple(update.header.client for update in updates)
+        examples = credible_examples({update.header.client: update.header.num_examples for update in updates})
+        updates = tuple(_weigh(update, examples[update.header.client]) for update in updates)
+        estimates = [
+            (msgspec.structs.replace(current.estimates[name][0], num_examples=examples[name]), current.estimates[name][1])
+            for name in clients
+            if name in current.estimates
+        ]
+        slowest = max(updates, key=lambda update: self._members[update.header.client].heard_at_s).header
+        member, dwell_s = self._members[slowest.client], slowest.metrics.get("dwell_s", 0.0)
+        weights = np.array([update.header.num_examples for update in updates], dtype=np.float64)
+        losses = np.array([update.header.metrics.get("loss", math.nan) for update in updates])
+        sums: dict[str, float] = {}
+        for update in updates:
+            for name, value in update.header.metrics.items():
+                sums[name] = sums.get(name, 0.0) + value
+        refused = {str(reason): count for reason, count in current.state.num_refused.items() if count}
+        return Collected(
+            updates=updates,
+            sampled=current.sampled,
+            estimates=tuple(estimate for estimate, _ in estimates),
+            gradients=tuple(gradient for _, gradient in estimates),
+            clients=clients,
+            missing=current.state.stragglers(),
+            refused=refused | ({"unreadable": current.unreadable} if current.unreadable else {}),
+            loss=float(losses @ weights / weights.sum()),
+            compute_s=slowest.metrics.get("compute_s", 0.0),
+            transfer_s=max(0.0, member.heard_at_s - member.sent_at_s - dwell_s) + slowest.metrics.get("transfer_s", 0.0),
+            lasted_s=at_s - current.opened_at_s,
+            up_bytes=current.up_bytes,
+            down_bytes=current.down_bytes,
+            sums=sums,
+        )
+
+    # ------------------------------------------------------------ details
+
+    def _hand_out(self, current: _Open, name: str, at_s: float) -> Instruction:
+        member, config = self._members[name], current.state.config
+        message = Round(
+            request_id=next(self._ids),
+            job=self._job.name,
+            client=name,
+            round=config.round,
+            tau=current.tau,
+            reply_within_s=max(0.0, config.deadline_at_s - at_s),
+            compare=current.compare,
+            masking=self._masking(name),
+            num_rounds=current.info.num_rounds,
+            loss=current.info.loss,
+            drift=current.info.drift,
+        )
+        sent = self._ports.down(member.peer, message.request_id, message, self._payload(current, member), at_s)
+        member.sent_at_s, member.heard_at_s = at_s, 0.0
+        current.down_bytes += sent.num_bytes
+        return sent.send
+
+    @property
+    def _base_digest(self) -> str:
+        return self.base.digest if self.base is not None else ""
+
+    def _payload(self, current: _Open, member: Member) -> Payload:
+        if self.base is None or member.base_digest == self.base.digest:
+            return pack([current.weights])
+        return pack([current.weights, self.base.vector])
+
+    def _count_attempt(self, num_rounds: int) -> int:
+        """Number of this attempt at the next round, from 1. With the number of rounds it determines the sample, independent of clocks."""
+        after, attempts = self._attempts
+        self._attempts = num_rounds, (attempts if after == num_rounds else 0) + 1
+        return self._attempts[1]
+
+    def _on_drawn(self, number: int, drawn: Sequence[str], at_s: float) -> None:
+        """Called before the weights of a round are sent."""
+
+    def _masking(self, client: str) -> Masking | None:
+        return None
+
+    def _num_drawn(self, num_clients: int) -> int:
+        return num_drawn(self._job.sample_fraction, num_clients)
+
+    def _quorum(self, num_drawn: int) -> int:
+        stragglers = self._job.stragglers
+        if stragglers is not None and stragglers.rule == "coded":
+            return stragglers.num_needed(len(self._expected))
+        return max(1, math.ceil(self._job.quorum_fraction * num_drawn))
+
+
+def _weigh(update: Update, num_examples: int) -> Update:
+    """The update with another number of examples."""
+    if update.header.num_examples == num_examples:
+        return update
+    return msgspec.structs.replace(update, header=msgspec.structs.replace(update.header, num_examples=num_examples))
+
+
+def _is_sound(decoded: Decoded) -> bool:
+    """Whether a client's estimate of its loss surface is missing or finite."""
+    estimate, gradient = decoded.estimate, decoded.gradient
+    if estimate is None or gradient is None:
+        return True
+    return all(0.0 <= value < math.inf for value in (estimate.lipschitz, estimate.smoothness)) and bool(np.isfinite(gradient).all())

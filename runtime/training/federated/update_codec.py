@@ -1,0 +1,117 @@
+"""Encode and decode updates between nodes: compressed gradients, running statistics, and sketches for adaptive tau."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.errors import DrlctlError, InvalidCheckpoint, InvalidInput
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.training.aggregation.update import Update, find_defect
+from drlctl.runtime.training.compress import Compressed, CompressorState, find_compressor, load_state, save_state
+from drlctl.runtime.training.compress.interface import check_finite
+from drlctl.runtime.training.federated.tasks import Decode, Decoded
+from drlctl.runtime.training.tau.adaptive import ClientEstimate
+from drlctl.runtime.training.tau.sketch import Sketch
+from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from drlctl.runtime.transport.codecs.raw import TensorHeader
+
+MEMORY_NAME = "compressor.safetensors"
+
+
+class Written(NamedTuple):
+    """An encoded update: the compressor's header as msgpack, and its frames."""
+
+    parameters: bytes
+    payload: Payload
+
+
+class UpdateCodec:
+    """A node's codec for updates of `num_parameters` values, of which the first `num_trained` have gradients.
+
+    Only values with gradients are compressed. Error feedback would be wrong for running statistics, because the next ones already include
+    what was left out of the last. Raises InvalidConfig for an unknown compressor.
+    """
+
+    def __init__(self, job: FitJob, num_parameters: int, num_trained: int, seed: int) -> None:
+        self._job, self._num_parameters, self._num_trained = job, num_parameters, num_trained
+        self._sketch = Sketch(num_trained, job.seed)
+        self._compressor = find_compressor(job.compressor, job.rounds)
+        self._memory = self._compressor.start(num_trained)
+        self._after: CompressorState | None = None
+        self._after_round = -1
+        self._rng = np.random.default_rng([job.seed, seed])
+
+    def write(self, update: np.ndarray, gradient: np.ndarray | None, *, number: int, sent_round: int) -> Written:
+        """Encode float32 [P], and optionally a gradient's sketch, for round `number`.
+
+        The compressor's state after the last update is used only if that update was sent (`sent_round`). An update discarded because its
+        round had ended has reached no node.
+        """
+        if self._after is not None and self._after_round == sent_round:
+            self._memory = self._after
+        compressed, self._after = self._compressor.compress(update[: self._num_trained], self._memory, self._rng)
+        self._after_round = number
+        tensors = [np.frombuffer(frame, dtype=np.uint8) for frame in compressed.frames]
+        if self._num_trained < self._num_parameters:
+            check_finite(update[self._num_trained :])
+            tensors.append(update[self._num_trained :])
+        if gradient is not None:
+            tensors.append(self._sketch(gradient))
+        return Written(msgspec.msgpack.encode(compressed.header), pack(tensors))
+
+    def read(self, task: Decode) -> Decoded:
+        """Decode a contribution. The result has an error if it is no update of this job."""
+        contribution, header = task.contribution, task.contribution.header
+        about = Decoded(job=task.job, client=task.client, round=task.round)
+        try:
+            if contribution.compressor != self._job.compressor:
+                raise InvalidInput(f"expected an update compressed with {self._job.compressor!r}, got {contribution.compressor!r}")
+            tensors = unpack(task.payload).tensors
+            gradient = tensors.pop() if contribution.estimate is not None and tensors else None
+            statistics = self._take_statistics(tensors)
+            parameters = msgspec.msgpack.decode(contribution.parameters, type=TensorHeader)
+            compressed = Compressed(header=parameters, frames=tuple(tensor.data.cast("B") for tensor in tensors))
+            delta = self._compressor.decompress(compressed, self._num_trained)
+            delta = np.concatenate([delta, statistics]) if statistics.size else delta
+        except (DrlctlError, msgspec.MsgspecError, ValueError, TypeError) as exc:
+            return msgspec.structs.replace(about, error=str(exc))
+        return msgspec.structs.replace(about, update=Update(header=header, delta=delta), **self._estimate(task, gradient))
+
+    def _take_statistics(self, tensors: list[np.ndarray]) -> np.ndarray:
+        """Remove and return the last tensor, if the network has running statistics. Raises InvalidInput if it is invalid."""
+        expected = self._num_parameters - self._num_trained
+        if not expected:
+            return np.zeros(0, np.float32)
+        statistics = tensors.pop() if tensors else np.zeros(0, np.float32)
+        if (defect := find_defect(statistics, expected)) is not None:
+            raise InvalidInput(f"running statistics are {defect}: expected finite float32 [{expected}], got {statistics.dtype}")
+        return statistics
+
+    def _estimate(self, task: Decode, gradient: np.ndarray | None) -> dict[str, object]:
+        """The client's estimate, if its gradient sketch is valid."""
+        values = task.contribution.estimate
+        if values is None or gradient is None or gradient.dtype != np.float32 or gradient.shape != (self._sketch.size,):
+            return {}
+        estimate = ClientEstimate(num_examples=task.contribution.header.num_examples, lipschitz=values[0], smoothness=values[1])
+        return {"estimate": estimate, "gradient": gradient}
+
+    def save(self, folder: Path) -> None:
+        """Save the compressor's state after the last update. Raises OSError."""
+        if self._after is not None:
+            write_atomically(folder / MEMORY_NAME, save_state(self._after))
+
+    def restore(self, folder: Path) -> None:
+        """Load the saved state, if there is one, as if its update had been sent. Raises InvalidCheckpoint."""
+        if not (folder / MEMORY_NAME).is_file():
+            return
+        memory = load_state((folder / MEMORY_NAME).read_bytes())
+        size = self._num_trained
+        if memory.num_elements not in (size, self._num_parameters):
+            raise InvalidCheckpoint(f"{folder / MEMORY_NAME} is for updates of {memory.num_elements} values, expected {size}; remove it")
+        # earlier versions also compressed the running statistics, which come last
+        self._memory = msgspec.structs.replace(memory, num_elements=size, residual=memory.residual[:size], momentum=memory.momentum[:size])

@@ -1,0 +1,210 @@
+"""The observer of gossip learning: sends all peers the same initial weights, measures them, and keeps the records.
+
+It forwards messages between peers, but does not average their weights. A peer that joins late starts from the mean
+of the last known weights. In a `local` job, each client starts from its own weights.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages import Ack, FitJob, FitReport, Gossip, Join, PeerState, Round, RoundRecord
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.aggregation.update import has_sound_metrics, read_vector
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.progress import JobProgress
+from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.federated.rounds import AGAIN_S, transfer_ids
+from drlctl.runtime.training.federated.tasks import Assess, Assessed, Prepared, TrainerResult
+from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
+from drlctl.runtime.transport.codecs.payload import Payload, pack
+from drlctl.runtime.transport.retry import RetransmissionTimer
+
+
+@dataclass(slots=True)
+class _RoundStates:
+    """The states of all peers in one round."""
+
+    first_at_s: float
+    states: dict[str, PeerState] = field(default_factory=dict)
+    vectors: dict[str, np.ndarray] = field(default_factory=dict)
+    unreadable: set[str] = field(default_factory=set)
+    """Peers whose weights or measurements are invalid. The observer does not wait for them."""
+
+
+class Observer(RoleBase):
+    """The observer of one job."""
+
+    def __init__(self, job: FitJob, peers: tuple[str, ...], prepared: Prepared, ports: Ports, at_s: float) -> None:
+        super().__init__(job, ports)
+        assert prepared.weights is not None, "the observer needs initial weights"
+        self._names = peers
+        self._num_parameters = prepared.num_parameters
+        self._start: np.ndarray = prepared.weights
+        self._latest: dict[str, GossipState] = {}
+        self._peers: dict[str, bytes] = {}
+        self._timers: dict[str, RetransmissionTimer] = {}
+        """Retry timers of peers that were sent weights and have not reported since."""
+        self._ids = transfer_ids()
+        self._progress = JobProgress(job, (), at_s)
+        self._rounds: dict[int, _RoundStates] = {}
+        self._assessing: _RoundStates | None = None
+        self._next_round = min(job.evaluate_every, job.rounds)
+        self._round_states_bytes = self._sent_bytes = 0
+        """Bytes of weights received from and sent to peers since the last record."""
+
+    # ------------------------------------------------------------ events
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """Joins and states of peers, and messages between peers to forward."""
+        match event.message:
+            case Join(client=client) if client in self._names:
+                return self._on_join(client, event.peer, event.at_s)
+            case Gossip(target=target) if target in self._peers:
+                ack = self._ports.down_control(event.peer, Ack(request_id=event.message.request_id), event.at_s)
+                self._round_states_bytes += event.num_bytes
+                return [ack, self._send(target, event.message, event.payload, event.at_s)]
+            case PeerState(client=client) if client in self._names:
+                return self._on_state(event, event.message)
+            case _:
+                return []
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """Add the record of a measured round."""
+        if not isinstance(result, Assessed) or self._assessing is None:
+            return []
+        received, self._assessing = self._assessing, None
+        self._progress.add(self._record(received, result, at_s))
+        self._round_states_bytes = self._sent_bytes = 0
+        self._next_round = min(self._next_round + self._job.evaluate_every, self._job.rounds)
+        return self._assess(at_s)
+
+    def tick(self, at_s: float) -> list[Instruction]:
+        """Check the deadlines of joining and of the current round."""
+        return self._begin(at_s) if self._progress.phase == "joining" else self._assess(at_s)
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """The next deadline."""
+        if self._progress.phase == "joining":
+            return self._progress.join_by_s
+        received = self._rounds.get(self._next_round)
+        waits = self._progress.phase == "training" and received is not None and received.states and self._assessing is None
+        return received.first_at_s + self._job.round_deadline_s if waits and received is not None else math.inf
+
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """Progress of the job."""
+        return self._progress.report(request_id, since_round, tau=self._job.tau.tau, joined=tuple(self._peers))
+
+    # ------------------------------------------------------------ details
+
+    def _on_join(self, name: str, peer: bytes, at_s: float) -> list[Instruction]:
+        is_other = self._peers.get(name) != peer
+        self._peers[name] = peer
+        if self._progress.phase != "training":
+            return self._begin(at_s)
+        timer = self._timers.get(name)
+        if is_other or timer is None:  # peers that have begun send no Join, so this one was restarted
+            return [self._begin_with(name, at_s)]
+        if at_s < timer.due_at_s:
+            return []
+        timer.send_again(at_s)
+        return [self._hand_out(name, at_s)]
+
+    def _begin(self, at_s: float) -> list[Instruction]:
+        quorum = math.ceil(self._job.quorum_fraction * len(self._names))
+        if not self._progress.try_to_begin(tuple(self._peers), len(self._names), quorum, at_s):
+            return []
+        return [self._begin_with(name, at_s) for name in self._peers]
+
+    def _begin_with(self, name: str, at_s: float) -> Instruction:
+        self._timers[name] = RetransmissionTimer(AGAIN_S)
+        self._timers[name].send(at_s)
+        return self._hand_out(name, at_s)
+
+    def _hand_out(self, name: str, at_s: float) -> Instruction:
+        weights, number, alone = self._start, 0, self._job.architecture == "local"
+        if self._latest and not alone:
+            weights = weighted_consensus(list(self._latest.values())).astype(np.float32)
+            number = self._progress.num_rounds
+        message = Round(
+            request_id=0,
+            job=self._job.name,
+            client=name,
+            round=number,
+            tau=self._job.tau.tau,
+            reply_within_s=self._job.round_deadline_s,
+        )
+        return self._send(name, message, Payload() if alone else pack([weights]), at_s)
+
+    def _send(self, name: str, message: Round | Gossip, payload: Payload, at_s: float) -> Instruction:
+        """Send a message to a peer, and count its bytes if it has weights."""
+        transfer_id = next(self._ids)
+        message = msgspec.structs.replace(message, request_id=transfer_id)
+        sent = self._ports.down(self._peers[name], transfer_id, message, payload, at_s)
+        self._sent_bytes += sent.num_bytes if payload.frames else 0
+        return sent.send
+
+    def _on_state(self, event: Received, state: PeerState) -> list[Instruction]:
+        ack = self._ports.down_control(event.peer, Ack(request_id=state.request_id), event.at_s)
+        vector = read_vector(event.payload, self._num_parameters)
+        if self._progress.phase != "training":
+            return [ack]
+        self._timers.pop(state.client, None)
+        received = self._rounds.setdefault(state.round, _RoundStates(event.at_s))
+        if vector is None or not has_sound_metrics(state.metrics):
+            received.unreadable.add(state.client)
+        else:
+            received.unreadable.discard(state.client)  # a restarted peer has reached this round again
+            self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
+            received.states[state.client], received.vectors[state.client] = state, vector
+        return [ack, *self._assess(event.at_s)]
+
+    def _assess(self, at_s: float) -> list[Instruction]:
+        """Measure the next round once all peers have reported it, or its deadline has passed."""
+        received = self._rounds.get(self._next_round)
+        if received is None or self._assessing is not None or self._progress.phase != "training":
+            return []
+        if len(received.unreadable) == len(self._names):
+            self._progress.fail(f"training diverged: no peer had finite weights and metrics in round {self._next_round}")
+            return []
+        all_reported = len(received.unreadable.union(received.states)) == len(self._names)
+        if not received.states or (not all_reported and at_s < received.first_at_s + self._job.round_deadline_s):
+            return []
+        self._assessing = self._rounds.pop(self._next_round)
+        self._rounds = {number: other for number, other in self._rounds.items() if number > self._next_round}
+        states = tuple(GossipState(weight=state.weight, vector=received.vectors[name]) for name, state in sorted(received.states.items()))
+        return [Assess(job=self._job.name, states=states)]
+
+    def _record(self, received: _RoundStates, result: Assessed, at_s: float) -> RoundRecord:
+        states = received.states.values()
+        weights = np.array([state.num_examples for state in states], dtype=np.float64)
+        losses = np.array([state.metrics["loss"] for state in states])
+        by_wan = self._job.root == "cloud"
+
+        def total(name: str) -> float:
+            return math.fsum(state.metrics.get(name, 0.0) for state in states)
+
+        refused = {"dropped": round(total("dropped")), "unreadable": len(received.unreadable)}
+        return RoundRecord(
+            round=self._next_round,
+            tau=self._job.tau.tau,
+            at_s=self._progress.lasted_s(at_s),
+            clients=tuple(sorted(received.states)),
+            missing=tuple(name for name in self._names if name not in received.states),
+            loss=float(losses @ weights / weights.sum()),
+            accuracy=result.accuracy,
+            test_loss=result.test_loss,
+            compute_s=max(state.metrics.get("compute_s", 0.0) for state in states),
+            transfer_s=max(state.metrics.get("transfer_s", 0.0) for state in states),
+            waiting_s=0.0,
+            up_bytes=(round(total("up_bytes")), self._round_states_bytes if by_wan else 0),
+            down_bytes=(round(total("down_bytes")), self._sent_bytes if by_wan else 0),
+            device_joules=total("joules"),
+            refused={name: count for name, count in refused.items() if count},
+            consensus_distance=result.consensus_distance,
+        )

@@ -1,0 +1,173 @@
+"""The peer in gossip learning: takes local steps, sends half of its weight to a peer, and averages what it has received.
+
+    Join ──Round (initial weights)──► GossipSteps ──► GossipDone ──► Gossip to a peer, PeerState to the observer ──► next
+
+No peer waits for another. The nodes above only forward messages. In a `local` job, a peer starts from its own weights and sends messages
+only to the observer.
+Source: Blot et al., "Gossip training for deep learning", 2016, algorithm 1 (GoSGD); on a ring, each peer sends to the next one.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from drlctl.runtime.messages import Ack, FitJob, FitPhase, FitReport, Gossip, Join, PeerState, Round
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.aggregation.update import read_vector
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.federated.client import REJOIN_S
+from drlctl.runtime.training.federated.rounds import transfer_ids
+from drlctl.runtime.training.federated.tasks import GossipDone, GossipSteps, Prepared, TrainerResult
+from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
+from drlctl.runtime.transport.codecs.payload import pack
+
+MAX_WAITING = 64
+"""Messages queued for averaging. Beyond this, a slow peer drops the oldest ones, which loses weight and is counted."""
+
+
+class Peer(RoleBase):
+    """A peer of one job."""
+
+    def __init__(self, job: FitJob, peers: tuple[str, ...], prepared: Prepared, ports: Ports) -> None:
+        super().__init__(job, ports)
+        self._peers = peers
+        self._index = peers.index(ports.name)
+        self._num_parameters, self._num_examples = prepared.num_parameters, prepared.num_examples
+        self._own = prepared.weights
+        self._rng = np.random.default_rng([job.seed, self._index])
+        self._ids = transfer_ids()
+        self._state: GossipState | None = None
+        self._waiting: list[GossipState] = []
+        self._tau, self._round = 0, 0
+        self._join_at_s = 0.0
+        self._sent_bytes, self._received_bytes, self._sending_s, self._dropped = 0, 0, 0.0, 0
+        self._compute_s = 0.0
+        """Since the last report to the observer, like the four above."""
+        self._reports: set[int] = set()
+        """Ids of transfers to the observer."""
+
+    # ------------------------------------------------------------ events
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """Initial weights, and messages from other peers."""
+        match event.message:
+            case Round() if event.source == "up" and event.message.client == self._ports.name:
+                return self._on_round(event, event.message)
+            case Gossip() if event.source == "up" and event.message.target == self._ports.name:
+                return self._on_gossip(event, event.message)
+            case _:
+                return []
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """Local steps are done: send half of the weight to a peer, and continue."""
+        if not isinstance(result, GossipDone) or self._state is None or result.round != self._round:
+            return []
+        if result.vector is None:
+            return []  # training failed; the observer notices at its deadline
+        self._state = GossipState(weight=result.weight, vector=result.vector)
+        self._compute_s += result.compute_s
+        out = self._send_half(at_s)
+        due = self._round % self._job.evaluate_every == 0 or self._round == self._job.rounds
+        if due:
+            out += self._report_state(result, at_s)
+        return [*out, *self._next()] if self._round < self._job.rounds else out
+
+    def tick(self, at_s: float) -> list[Instruction]:
+        """Send a Join until the initial weights arrive."""
+        if at_s < self._join_at_s:
+            return []
+        self._join_at_s = at_s + REJOIN_S
+        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=self._num_examples), at_s)
+
+    def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
+        """The message and its weight are lost. The remaining nodes still average correctly."""
+        self._dropped += transfer_id not in self._reports
+        return []
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """Time of the next Join; infinite once training has begun."""
+        return self._join_at_s
+
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """Progress of this peer."""
+        phase: FitPhase = "joining" if self._state is None else "done" if self._round >= self._job.rounds else "training"
+        return FitReport(request_id=request_id, job=self._job.name, phase=phase, round=self._round, tau=self._tau)
+
+    # ------------------------------------------------------------ details
+
+    def _on_round(self, event: Received, message: Round) -> list[Instruction]:
+        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        vector = self._own if self._own is not None else read_vector(event.payload, self._num_parameters)
+        self._received_bytes += event.num_bytes if self._own is None else 0
+        if self._state is not None or vector is None:
+            return out
+        self._state, self._tau = start_gossip(vector, len(self._peers)), message.tau
+        self._round, self._join_at_s = message.round, math.inf
+        return [*out, *self._next()]
+
+    def _on_gossip(self, event: Received, message: Gossip) -> list[Instruction]:
+        self._received_bytes += event.num_bytes
+        vector = read_vector(event.payload, self._num_parameters)
+        if vector is None:
+            self._dropped += 1
+        else:
+            self._waiting.append(GossipState(weight=message.weight, vector=vector))
+            self._dropped += len(self._waiting) > MAX_WAITING
+            del self._waiting[:-MAX_WAITING]
+        return self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+
+    def _next(self) -> list[Instruction]:
+        assert self._state is not None
+        self._round += 1
+        incoming, self._waiting = tuple(self._waiting), []
+        return [GossipSteps(job=self._job.name, round=self._round, tau=self._tau, state=self._state, incoming=incoming)]
+
+    def _send_half(self, at_s: float) -> list[Instruction]:
+        assert self._state is not None
+        if len(self._peers) < 2 or not can_send(self._state):
+            return []
+        count = len(self._peers)
+        target = ring_peer(self._index, count) if self._job.peers == "ring" else random_peer(self._index, count, self._rng)
+        kept, half = send_half(self._state)
+        transfer_id = next(self._ids)
+        message = Gossip(
+            request_id=transfer_id, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight
+        )
+        sent = self._ports.up(transfer_id, message, pack([half.vector]), at_s)
+        if sent is None:
+            return []  # not sent, so the weight stays here
+        self._state = kept
+        self._sent_bytes += sent.num_bytes
+        self._sending_s += sent.sending_s
+        return [sent.send]
+
+    def _report_state(self, done: GossipDone, at_s: float) -> list[Instruction]:
+        """Send the current state to the observer. These bytes do not count as the job's."""
+        assert self._state is not None
+        metrics = {
+            "loss": done.loss,
+            "compute_s": self._compute_s,
+            "transfer_s": self._sending_s,
+            "joules": self._ports.joules(self._compute_s, self._sent_bytes, self._sending_s),
+            "up_bytes": float(self._sent_bytes),
+            "down_bytes": float(self._received_bytes),
+            "dropped": float(self._dropped),
+        }
+        self._sent_bytes, self._received_bytes, self._sending_s, self._dropped, self._compute_s = 0, 0, 0.0, 0, 0.0
+        transfer_id = next(self._ids)
+        self._reports.add(transfer_id)
+        message = PeerState(
+            request_id=transfer_id,
+            job=self._job.name,
+            client=self._ports.name,
+            round=self._round,
+            weight=self._state.weight,
+            num_examples=self._num_examples,
+            metrics=metrics,
+        )
+        sent = self._ports.up(transfer_id, message, pack([self._state.vector]), at_s)
+        return [sent.send] if sent is not None else []

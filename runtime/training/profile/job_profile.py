@@ -1,0 +1,66 @@
+"""Profile of a training job that runs beside requests: cost of its rounds and a convergence model.
+
+Measured on live rounds (runtime/training/profile/job_profiler.py), stored in the profile, and used by the simulators.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+
+import msgspec
+
+from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.messages import FitJob, TauSpec
+from drlctl.runtime.training.profile.convergence import ConvergenceModel
+
+
+class RunError(msgspec.Struct, frozen=True, kw_only=True):
+    """Error of the convergence model on one recorded run."""
+
+    tau: int | None
+    """Local steps per round; None if they vary."""
+    held_out: bool
+    """Whether the run was excluded from the fit."""
+    num_rounds: int
+    mean_relative: float
+    """|predicted - recorded loss| / recorded loss."""
+    worst_relative: float
+
+    def __str__(self) -> str:
+        taus = "a tau drawn for every round" if self.tau is None else f"tau {self.tau}"
+        return (
+            f"convergence model, {taus} ({'held out' if self.held_out else 'fitted'}): {self.mean_relative:.1%} off on average,"
+            f" {self.worst_relative:.1%} at worst, over {self.num_rounds} rounds"
+        )
+
+
+class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
+    """Cost of one client's rounds, and the progress of all clients. Raises InvalidProfile for impossible times and sizes."""
+
+    digest: str
+    """Digest of the job (`job_digest`). A profile is valid only for this job."""
+    step_s: float
+    """Duration of a local step on the device, including its emulated slowdown, while no requests run."""
+    up_bytes: float
+    """Size of the device's update on the wire."""
+    down_bytes: float
+    """Size of the global weights on the wire."""
+    aggregation_s: float = 0.0
+    """From the arrival of the update at the edge until it sends the next weights. Includes waiting for other clients and the server."""
+    convergence: ConvergenceModel
+    errors: tuple[RunError, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name in ("step_s", "up_bytes", "down_bytes"):
+            value = getattr(self, name)
+            if not (math.isfinite(value) and value > 0):
+                raise InvalidProfile(f"a training job's {name} must be finite and > 0, got {value}")
+        if not 0 <= self.aggregation_s < math.inf:
+            raise InvalidProfile(f"a training job's aggregation_s must be finite and >= 0, got {self.aggregation_s}")
+
+
+def job_digest(job: FitJob) -> str:
+    """SHA-256 of all settings that affect the cost and the progress of a round. Excludes tau and the number of rounds."""
+    measured = msgspec.structs.replace(job, name="fit", tau=TauSpec(), rounds=1, target_accuracy=None, folder="")
+    return hashlib.sha256(msgspec.json.encode(measured, order="deterministic")).hexdigest()

@@ -1,0 +1,59 @@
+"""The client with secure aggregation: exchanges keys and shares before its local steps, and reveals shares after them.
+
+Round ──► MaskKeys ─ KeyBook ──► KeyShares ─ SealedShares ──► LocalSteps ─ Contribution ─ Survivors ──► Revealed
+
+The trainer creates all masking messages (AnswerMasking), because only it has the secrets.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.runtime.messages import FitJob, KeyBook, Message, Revealed, SealedShares, Survivors
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.federated.client import REJOIN_S, Client
+from drlctl.runtime.training.federated.tasks import LocalSteps, Prepared, TrainerResult
+from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
+
+
+class SecureClientRole(Client):
+    """A client with masked updates. Takes each step once per round, and ignores repeated messages and those of other rounds."""
+
+    def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
+        super().__init__(job, prepared, ports)
+        self._steps: LocalSteps | None = None
+        self._done: set[type[Message]] = set()
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """Masking messages and rounds."""
+        message = event.message
+        if not isinstance(message, KeyBook | SealedShares | Survivors):
+            return super().on_message(event)
+        number = self._last_round if isinstance(message, Survivors) else self._round.round if self._round is not None else -1
+        if event.source != "up" or message.client != self._name or message.round != number or type(message) in self._done:
+            return []
+        self._done.add(type(message))
+        if not isinstance(message, SealedShares):
+            return [AnswerMasking(job=self._job.name, round=number, message=message)]
+        return [msgspec.structs.replace(self._steps, sealed=message.sealed)] if self._steps is not None else []
+
+    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+        """Send the trainer's masking message. If it has an error, the client leaves the round."""
+        if not isinstance(result, MaskingAnswered):
+            return super().on_done(result, at_s)
+        is_current = self._round is not None and self._round.round == result.round
+        if result.message is not None:
+            return self._ports.up_control(result.message, at_s) if is_current or isinstance(result.message, Revealed) else []
+        return self._leave(result.round, result.error, at_s) if is_current else []
+
+    def _begin(self, steps: LocalSteps) -> list[Instruction]:
+        assert self._round is not None
+        self._steps, self._done = steps, set()
+        if self._round.masking is None:  # never send an unmasked update
+            return self._leave(steps.round, "the job uses secure aggregation, but the round has no masking settings", self._arrived_at_s)
+        return [AnswerMasking(job=self._job.name, round=steps.round, message=self._round)]
+
+    def _leave(self, number: int, reason: str, at_s: float) -> list[Instruction]:
+        self._last_round, self._round, self._join_at_s = number, None, at_s + REJOIN_S
+        return self._decline(number, reason, at_s)

@@ -1,0 +1,125 @@
+"""Masking of weighted updates over several rounds, and unmasking of their mean. Needs numpy and `cryptography`.
+
+Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over the survivors divided by the sum of their
+weights. In 32-bit fixed point, values are clipped to |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
+LARGEST K / 2^32, 3e-8 for 8 clients.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
+from drlctl.runtime.messages import MASKED, KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
+from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
+from drlctl.runtime.training.federated.tasks import Decode, Decoded
+from drlctl.runtime.training.secure.masking.client import SecureClient, SecureConfig, Unmasking
+from drlctl.runtime.training.secure.masking.server import remove_masks
+from drlctl.runtime.training.secure.masking.shamir import Entropy, Share
+from drlctl.runtime.training.secure.tasks import Unmask
+from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+
+LARGEST = 16
+"""Values of an update are clipped to this magnitude. A weight that changes by more in one round has diverged anyway."""
+
+
+def secure_config(num_clients: int, threshold: int, num_parameters: int) -> SecureConfig:
+    """The settings of a round, equal at server and clients. Uses as many fractional bits as the sum allows."""
+    bits = 31 - math.ceil(math.log2(LARGEST * num_clients))
+    return SecureConfig(num_clients=num_clients, threshold=threshold, num_parameters=num_parameters, fraction_bits=bits)
+
+
+class Masker:
+    """A client's secrets, in memory only. A restarted client has therefore dropped out of the round.
+
+    Every method raises the errors of `SecureClient`, and InvalidInput for a round other than the current one.
+    """
+
+    def __init__(self, num_parameters: int, entropy: Entropy = os.urandom) -> None:
+        self._num_parameters, self._entropy = num_parameters, entropy
+        self._round, self._weight = -1, 0.0
+        self._client: SecureClient | None = None
+
+    def answer(self, message: Round | KeyBook | Survivors) -> MaskKeys | KeyShares | Revealed:
+        """The next message to the server. A `Round` creates new secrets."""
+        job, client, number = message.job, message.client, message.round
+        match message:
+            case Round():
+                return MaskKeys(job=job, client=client, round=number, keys=self._begin(message))
+            case KeyBook():
+                return KeyShares(job=job, client=client, round=number, sealed=self._of(number).share_keys(message.keys))
+            case Survivors():
+                answer = self._of(number).unmask(message.numbers)
+                return Revealed(
+                    job=job,
+                    client=client,
+                    round=number,
+                    mask_keys={owner: share.y for owner, share in answer.mask_keys.items()},
+                    own_seeds={owner: share.y for owner, share in answer.own_seeds.items()},
+                )
+
+    def mask(self, update: Vector, number: int, sealed: Mapping[int, bytes]) -> Payload:
+        """The update float32 [P] of round `number`, weighted and masked. The payload is int32 [P] with the bits of uint32."""
+        masked = self._of(number).mask(update.astype(np.float64) * self._weight, sealed)
+        return pack([masked.view(np.int32)])
+
+    def _begin(self, message: Round) -> KeyPair:
+        place = message.masking
+        if place is None:
+            raise InvalidInput(f"round {message.round} has no masking settings")
+        self._client = SecureClient(secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy)
+        self._round, self._weight = message.round, place.weight
+        return self._client.public_keys()
+
+    def _of(self, number: int) -> SecureClient:
+        if self._client is None or number != self._round:
+            raise InvalidInput(f"this client has no secrets of round {number}")
+        return self._client
+
+
+def read_masked(task: Decode, num_parameters: int) -> Decoded:
+    """Decode a masked contribution as an update of uint32 [P]. The result has an error if it is invalid."""
+    contribution, header = task.contribution, task.contribution.header
+    about = Decoded(job=task.job, client=task.client, round=task.round)
+    try:
+        tensors = unpack(task.payload).tensors
+    except MalformedMessage as exc:
+        return msgspec.structs.replace(about, error=str(exc))
+    if contribution.compressor != MASKED or len(tensors) != 1 or find_defect(tensors[0], num_parameters, np.dtype(np.int32)) is not None:
+        forms = [f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors]
+        return msgspec.structs.replace(
+            about, error=f"expected one masked int32 [{num_parameters}], got {contribution.compressor!r} {forms}"
+        )
+    return msgspec.structs.replace(about, update=Update(header=header, delta=tensors[0].view(np.uint32)))
+
+
+def unmasked_mean(task: Unmask, updates: Sequence[Update], num_parameters: int) -> Update:
+    """The survivors' weighted mean, in the form of one client's update.
+
+    Raises RoundFailed if too few survivors revealed shares, MalformedMessage for shares that do not give a key, InvalidTensor if the mean
+    is not finite in float32.
+    """
+    config = secure_config(len(task.numbers), task.threshold, num_parameters)
+    masked = {task.numbers[update.header.client]: update.delta for update in updates}
+    revealed = {number: _unmasking(number, answer) for number, answer in task.revealed.items()}
+    total = remove_masks(config, task.keys, task.sharers, masked, revealed)
+    weight = math.fsum(task.weights[update.header.client] for update in updates)
+    mean = (total / weight).astype(np.float32)
+    if (defect := find_defect(mean, num_parameters)) is not None:
+        raise InvalidTensor(f"the unmasked mean is {defect}")
+    return Update(header=msgspec.structs.replace(updates[0].header, client="sum", num_examples=1), delta=mean)
+
+
+def _unmasking(number: int, answer: Revealed) -> Unmasking:
+    try:
+        return Unmasking(
+            mask_keys={owner: Share(x=number, y=y) for owner, y in answer.mask_keys.items()},
+            own_seeds={owner: Share(x=number, y=y) for owner, y in answer.own_seeds.items()},
+        )
+    except InvalidInput as exc:
+        raise MalformedMessage(f"client {number} revealed an invalid share: {exc}") from exc

@@ -1,0 +1,68 @@
+"""The server in secure aggregation: removes the masks from the sum of the clients' vectors."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+import numpy as np
+
+from drlctl.runtime.errors import InvalidInput, MalformedMessage, RoundFailed
+from drlctl.runtime.messages import KeyPair
+from drlctl.runtime.training.secure.masking.client import SecureConfig, Unmasking, expand
+from drlctl.runtime.training.secure.masking.fixed_point import Masked
+from drlctl.runtime.training.secure.masking.key_agreement import agree, public_key
+from drlctl.runtime.training.secure.masking.shamir import Share, join_shares
+
+
+def remove_masks(
+    config: SecureConfig,
+    keys: Mapping[int, KeyPair],
+    sharers: Collection[int],
+    masked: Mapping[int, Masked],
+    revealed: Mapping[int, Unmasking],
+) -> np.ndarray:
+    """The sum of the survivors' vectors, float64 [P], exact for their quantised values.
+
+    `keys` are from U1, `sharers` is U2, `masked` is from U3 (a subset of U2), and `revealed` is from the clients of U3 that answered.
+    Raises RoundFailed for fewer than `threshold` masked vectors or answers, MalformedMessage for shares that do not give a key.
+    """
+    if min(len(masked), len(revealed)) < config.threshold:
+        raise RoundFailed(
+            f"secure round: {len(masked)} masked vectors and {len(revealed)} answers to unmask them; expected at least {config.threshold}"
+        )
+    if not set(revealed) <= set(masked) <= set(sharers) <= set(keys):
+        raise InvalidInput("expected revealed to be a subset of masked, masked of sharers, and sharers of keys")
+    total = _checked_sum(config, masked)
+    for survivor in masked:
+        seed = _join(config, survivor, (answer.own_seeds.get(survivor) for answer in revealed.values()))
+        total = total - expand(seed, config.num_parameters)
+    for dropped in set(sharers) - set(masked):
+        key = _join(config, dropped, (answer.mask_keys.get(dropped) for answer in revealed.values()))
+        if public_key(key) != keys[dropped].mask:
+            raise MalformedMessage(f"the shares of client {dropped}'s mask key do not match its public key")
+        for survivor in masked:
+            mask = expand(agree(key, keys[survivor].mask, b"mask"), config.num_parameters)
+            # The survivor added the mask if the dropped client's number is the higher one.
+            total = total - mask if dropped > survivor else total + mask
+    return config.fixed_point().restore(total)
+
+
+def _checked_sum(config: SecureConfig, masked: Mapping[int, Masked]) -> Masked:
+    total = np.zeros(config.num_parameters, np.uint32)
+    for client, vector in masked.items():
+        if vector.shape != total.shape or vector.dtype != np.uint32:
+            raise MalformedMessage(f"masked vector of client {client} is {vector.dtype} {vector.shape}, expected uint32 {total.shape}")
+        total = total + vector
+    return total
+
+
+def _join(config: SecureConfig, owner: int, shares: Iterable[Share | None]) -> bytes:
+    given = [share for share in shares if share is not None]
+    if len(given) < config.threshold:
+        raise RoundFailed(
+            f"secure round: {len(given)} shares of client {owner}'s secret were revealed; expected at least {config.threshold}"
+        )
+    try:
+        return join_shares(given, config.threshold)
+    except InvalidInput as exc:
+        raise MalformedMessage(f"the shares of client {owner}'s secret do not fit together: {exc}") from exc

@@ -1,0 +1,77 @@
+"""Rounds with secure aggregation: clients exchange keys and shares first, and the server unmasks the closed round's sum."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from drlctl.runtime.messages import MIN_HIDDEN, Declined, Masking
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.aggregation.update import credible_examples
+from drlctl.runtime.training.federated.rounds import Rounds, RoundsPhase
+from drlctl.runtime.training.secure.exchange import MaskExchange
+
+
+class SecureRounds(Rounds):
+    """Rounds with masked updates. `exchange` is the masking protocol of the current round.
+
+    Every step needs a threshold of clients: more than half of them, and at least MIN_HIDDEN.
+    """
+
+    exchange: MaskExchange | None = None
+
+    @property
+    def phase(self) -> RoundsPhase:
+        """As in every round. Also `failed` if the masking protocol failed."""
+        return "failed" if self.exchange is not None and self.exchange.phase == "lost" else super().phase
+
+    @property
+    def failure(self) -> str:
+        """Reason for the failed round."""
+        loss = self.exchange.loss if self.exchange is not None else None
+        return f"secure aggregation failed: {loss}" if loss is not None else super().failure
+
+    @property
+    def deadline_at_s(self) -> float:
+        """Deadline of the round or of the current masking step."""
+        return min(super().deadline_at_s, self.exchange.deadline_at_s if self.exchange is not None else math.inf)
+
+    def poll(self, at_s: float) -> list[Instruction]:
+        """Check the deadlines."""
+        out = self.exchange.tick(at_s) if self.exchange is not None else []
+        self._leave_out(at_s)
+        return [*out, *super().poll(at_s)]
+
+    def on_masking(self, event: Received) -> list[Instruction]:
+        """Keys, shares or revealed shares of a client."""
+        if self.exchange is None:
+            return []
+        out = self.exchange.on_message(event)
+        self._leave_out(event.at_s)
+        return out
+
+    def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
+        """A client will not send an update or shares."""
+        out = super().on_declined(declined, at_s)
+        current = self.exchange is not None and self._open is not None and declined.round == self._open.state.config.round
+        return [*out, *self.exchange.give_up_on(declined.client, at_s)] if current and self.exchange is not None else out
+
+    # ------------------------------------------------------------ differences from other rounds
+
+    def _on_drawn(self, number: int, drawn: Sequence[str], at_s: float) -> None:
+        examples = credible_examples({name: self._members[name].num_examples for name in drawn})
+        threshold = self._quorum(len(drawn))
+        self.exchange = MaskExchange(
+            self._job, number, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s
+        )  # fmt: skip
+
+    def _masking(self, client: str) -> Masking | None:
+        return self.exchange.place(client) if self.exchange is not None else None
+
+    def _quorum(self, num_drawn: int) -> int:
+        return max(super()._quorum(num_drawn), num_drawn // 2 + 1, MIN_HIDDEN)
+
+    def _leave_out(self, at_s: float) -> None:
+        if self.exchange is not None and self._open is not None:
+            for name in self.exchange.gone:
+                self._open.state.give_up_on(name, at_s)

@@ -1,0 +1,68 @@
+"""The server with secure aggregation: between a round's last update and its aggregation, clients unmask the sum.
+
+a round:  open ─► closed ─► Survivors ─► Revealed from a threshold ─► Aggregate ─► record ─► Save ─► next
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.runtime.messages import FitJob, KeyShares, MaskKeys, Revealed, RoundRecord
+from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.federated.rounds import Collected
+from drlctl.runtime.training.federated.server import FederatedServer
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Prepared
+from drlctl.runtime.training.secure.rounds import SecureRounds
+
+
+class SecureServer(FederatedServer):
+    """The server of a job with masked updates."""
+
+    def __init__(self, job: FitJob, clients: tuple[str, ...], prepared: Prepared, ports: Ports, at_s: float) -> None:
+        super().__init__(job, clients, prepared, ports, at_s)
+        self._waiting: Aggregate | None = None
+
+    def on_message(self, event: Received) -> list[Instruction]:
+        """Masking messages, and those of every server."""
+        if isinstance(event.message, MaskKeys | KeyShares | Revealed):
+            return [*self._masked.on_masking(event), *self._go_on(event.at_s)] if event.source == "down" else []
+        return super().on_message(event)
+
+    @property
+    def _masked(self) -> SecureRounds:
+        assert isinstance(self._rounds, SecureRounds)
+        return self._rounds
+
+    def _make_rounds(self, clients: tuple[str, ...], num_parameters: int) -> SecureRounds:
+        return SecureRounds(self._job, clients, num_parameters, self._ports)
+
+    def _go_on(self, at_s: float) -> list[Instruction]:
+        exchange, waiting = self._masked.exchange, self._waiting
+        if waiting is None or exchange is None:
+            return super()._go_on(at_s)
+        if exchange.phase == "revealed":
+            self._waiting = None
+            return [msgspec.structs.replace(waiting, unmask=exchange.unmask())]
+        if exchange.phase == "lost":
+            self._waiting = self._collected = None
+            return self._again(at_s, self._masked.failure)
+        return []
+
+    def _aggregate(self, at_s: float) -> list[Instruction]:
+        (task,) = super()._aggregate(at_s)
+        assert isinstance(task, Aggregate)
+        assert self._masked.exchange is not None
+        assert self._collected is not None
+        self._waiting = task
+        return self._masked.exchange.ask(self._collected.clients, at_s)
+
+    def _record(self, collected: Collected, result: Aggregated, at_s: float) -> RoundRecord:
+        record = super()._record(collected, result, at_s)
+        assert self._masked.exchange is not None
+        cost = self._masked.exchange.cost()
+        by_wan = self._job.root == "cloud"
+        up, down = ((uplink + more, wan + more if by_wan else 0) for (uplink, wan), more in (
+            (record.up_bytes, cost.up_bytes), (record.down_bytes, cost.down_bytes)
+        ))  # fmt: skip
+        return msgspec.structs.replace(record, masking=cost, up_bytes=up, down_bytes=down)

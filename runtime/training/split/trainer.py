@@ -1,0 +1,199 @@
+"""Trainers of split learning jobs: the client model on devices, the server model on the split server.
+
+Every client starts a round with the same weights and its own velocities, on both sides, and the updates of all clients are averaged. This
+is SplitFedV1, and step by step equivalent to FedAvg with the same clients and whole networks. A repeated round restarts from the velocities
+and examples of its first attempt, so that no step counts twice.
+Source: Thapa et al., "SplitFed: When Federated Learning Meets Split Learning", AAAI 2022 (arXiv:2004.12088), algorithm 1.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.messages import FitJob, LocalSpec
+from drlctl.runtime.models.train import set_training_mode
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.local import load_training, save_training
+from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
+from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.federated.tasks import Prepare, Prepared
+from drlctl.runtime.training.federated.trainer import make_job_network
+from drlctl.runtime.training.federated.update_codec import UpdateCodec
+from drlctl.runtime.training.split.model import split_model
+from drlctl.runtime.training.split.parties import Party, Tensors, loss_and_gradient
+from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, answer_to
+from drlctl.runtime.transport.codecs.payload import pack, unpack
+
+
+class Half:
+    """One side of one client's network, with its optimiser and checkpoint."""
+
+    def __init__(self, module: nn.Module, spec: LocalSpec, path: Path | None) -> None:
+        self._module, self._seed, self._path = module, spec.seed, path
+        self._optimiser = torch.optim.SGD(flat.trainable(module), lr=spec.learning_rate, momentum=spec.momentum)
+        self._party = Party([module], self._optimiser)
+        self.num_steps = 0
+        self._round, self._before = -1, b""
+        if path is not None and path.is_file():
+            self.num_steps = load_training(path.read_bytes(), module, self._optimiser)
+
+    def begin(self, number: int, weights: np.ndarray) -> None:
+        """Begin or repeat a round. Raises InvalidTensor for weights float32 [P] of another network."""
+        if number == self._round:
+            self.num_steps = load_training(self._before, self._module, self._optimiser)
+        self._round, self._before = number, save_training(self._module, self._optimiser, self.num_steps)
+        flat.from_vector(self._module, weights)
+        set_training_mode(self._module)
+
+    def forward(self, inputs: Tensors) -> Tensors:
+        """The activations to send."""
+        with step_randomness(self._seed, self.num_steps):
+            return self._party.forward(inputs)
+
+    def backward(self, gradients: Tensors) -> Tensors:
+        """Take a step, and return the gradients to send."""
+        with step_randomness(self._seed, self.num_steps):
+            out = self._party.backward(gradients)
+        self._party.step()
+        self.num_steps += 1
+        return out
+
+    def save(self) -> None:
+        """Save a checkpoint for a restarted node. Raises OSError."""
+        if self._path is not None:
+            write_atomically(self._path, save_training(self._module, self._optimiser, self.num_steps))
+
+
+class SplitDevice:
+    """The client's trainer: the stages before the cut, and the examples."""
+
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        job = prepare.job
+        self._job, self._after_step = job, after_step
+        examples = load_job_data(job.data).part(prepare.client)
+        self._images, self._labels = examples.array[:, 0], examples.labels
+        self._spec = msgspec.structs.replace(job.local, seed=job.local.seed + prepare.client)
+        self._front = split_model(make_job_network(job), job.cut)[0]
+        self._half = Half(self._front, self._spec, _path(job, prepare.node, prepare.node))
+        self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
+        """The node's answer to `Prepare`."""
+
+    def answer(self, task: SplitTask) -> SplitDone:
+        """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
+        tensors = tuple(unpack(task.payload).tensors)
+        step, loss = task.step, None
+        match task.segment:
+            case "part":
+                self._half.begin(task.round, _only(tensors))
+            case "logits":
+                loss, gradients = loss_and_gradient(tensors, self._labels[self._batch()])
+            case "gradients":
+                self._half.backward(tensors)
+                step += 1
+            case _:
+                raise InvalidInput(f"a split client cannot process {task.segment!r}")
+        done = msgspec.structs.replace(answer_to(task), step=step, loss=loss)
+        if task.segment == "logits":
+            done = msgspec.structs.replace(done, segment="logit_gradients", payload=pack(gradients))
+        elif step == task.tau:
+            self._half.save()
+            done = msgspec.structs.replace(done, segment="part", payload=pack([flat.to_vector(self._front)]))
+        else:
+            done = msgspec.structs.replace(done, segment="activations", payload=pack(self._activations()))
+        self._after_step(task.round, f"{task.segment} -> {done.segment}")
+        return done
+
+    def _batch(self) -> np.ndarray:
+        return minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
+
+    def _activations(self) -> list[np.ndarray]:
+        """Activations of the next minibatch, with its labels if they may leave the device."""
+        batch = self._batch()
+        activations = self._half.forward((self._images[batch],))
+        return [*activations, *(() if self._job.labels_stay else (self._labels[batch],))]
+
+
+class SplitServer:
+    """The split server's trainer: the stages after the cut, separately for each client."""
+
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        self._job, self._node, self._after_step = prepare.job, prepare.node, after_step
+        self._clients: dict[str, _ServedClient] = {}
+        network = make_job_network(prepare.job)
+        split_model(network, prepare.job.cut)  # refuse an invalid cut early
+        self._codec = UpdateCodec(prepare.job, flat.num_elements(network), flat.num_trainable(network), seed=0)
+        self.prepared = Prepared(job=prepare.job.name, num_parameters=flat.num_elements(network))
+        """The node's answer to `Prepare`."""
+
+    def answer(self, task: SplitTask) -> SplitDone:
+        """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
+        if task.client not in self._clients:
+            self._clients[task.client] = _ServedClient(self._job, _path(self._job, self._node, task.client), self._codec)
+        done = self._clients[task.client].answer(task)
+        self._after_step(task.round, f"{task.segment} -> {done.segment}")
+        return done
+
+
+class _ServedClient:
+    """One client's whole network. The part after the cut is trained here; the rest only receives the client's weights."""
+
+    def __init__(self, job: FitJob, path: Path | None, codec: UpdateCodec) -> None:
+        self._job, self._codec, self._network = job, codec, make_job_network(job)
+        self._front, self._back = split_model(self._network, job.cut)
+        self._half = Half(self._back, job.local, path)
+        self._start = np.zeros(0, dtype=np.float32)
+
+    def answer(self, task: SplitTask) -> SplitDone:
+        tensors = tuple(unpack(task.payload).tensors)
+        done = answer_to(task)
+        match task.segment:
+            case "weights":
+                self._start = _only(tensors)
+                flat.from_vector(self._network, self._start)
+                self._half.begin(task.round, flat.to_vector(self._back))
+                return msgspec.structs.replace(done, segment="part", payload=pack([flat.to_vector(self._front)]))
+            case "activations" if self._job.labels_stay:
+                return msgspec.structs.replace(done, segment="logits", payload=pack(self._half.forward(tensors)))
+            case "activations":
+                labels = _labels(tensors)
+                loss, gradients = loss_and_gradient(self._half.forward(tensors[:-1]), labels)
+                return msgspec.structs.replace(done, segment="gradients", loss=loss, payload=pack(self._half.backward(gradients)))
+            case "logit_gradients":
+                return msgspec.structs.replace(done, segment="gradients", payload=pack(self._half.backward(tensors)))
+            case "part":
+                return self._update(done, _only(tensors))
+            case _:
+                raise InvalidInput(f"a split server cannot process {task.segment!r}")
+
+    def _update(self, done: SplitDone, part: np.ndarray) -> SplitDone:
+        """The round's update of the whole network, encoded for a Contribution."""
+        flat.from_vector(self._front, part)
+        update = flat.to_vector(self._network) - self._start
+        written = self._codec.write(update, None, number=done.round, sent_round=-1)  # split jobs use stateless compressors
+        self._half.save()
+        return msgspec.structs.replace(done, segment="update", payload=written.payload, parameters=written.parameters)
+
+
+def _path(job: FitJob, node: str, client: str) -> Path | None:
+    return Path(job.folder) / node / f"{quote(client, safe='')}.half.safetensors" if job.folder else None
+
+
+def _only(tensors: Tensors) -> np.ndarray:
+    if len(tensors) != 1:
+        raise InvalidTensor(f"expected the weights as one tensor, got {len(tensors)}")
+    return tensors[0]
+
+
+def _labels(tensors: Tensors) -> np.ndarray:
+    if len(tensors) < 2 or tensors[-1].ndim != 1:
+        raise InvalidTensor(f"expected activations and labels [N], got {[each.shape for each in tensors]}")
+    return tensors[-1]

@@ -1,0 +1,84 @@
+"""Adaptive tau: choose the local steps per round from the clients' estimates of the loss surface.
+
+    each client, at an aggregation, on one minibatch:   rho_i  = |F_i(w_i) - F_i(w)| / |w_i - w|
+                                                        beta_i = |g_i(w_i) - g_i(w)| / |w_i - w|
+    server:   rho, beta = means weighted by examples,   delta = mean of |g_i(w) - g(w)| weighted by examples
+              h(t)  = delta / beta ((eta beta + 1)^t - 1) - eta delta t          gap to centralised training
+              T(t)  = R t / (c t + b)                                            local steps that budget R buys
+              G(t)  = (1 + sqrt(1 + 4 T^2 phi eta rho h / t)) / (2 eta phi T) + rho h
+              tau   = argmin G(t) over t in 1 .. min(SEARCH_FACTOR tau, max_tau)
+
+Source: Wang et al., "Adaptive Federated Learning in Resource Constrained Edge Computing Systems", JSAC 2019, Algorithms 2 and 3.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.training.aggregation.update import Vector
+
+MIN_SMOOTHNESS = 1e-5
+"""Lower bound of beta, because h divides by it."""
+
+
+class ClientEstimate(msgspec.Struct, frozen=True, kw_only=True):
+    """One client's estimate of its loss surface."""
+
+    num_examples: int
+    lipschitz: float
+    """rho_i"""
+    smoothness: float
+    """beta_i"""
+
+
+class LossSurface(msgspec.Struct, frozen=True, kw_only=True):
+    """Estimate of the global loss surface. NaN if a client's loss diverged."""
+
+    lipschitz: float
+    """rho"""
+    smoothness: float
+    """beta"""
+    divergence: float
+    """delta: mean distance of local gradients from the global one."""
+
+    def is_finite(self) -> bool:
+        """Whether tau can be computed from it."""
+        return all(map(math.isfinite, (self.lipschitz, self.smoothness, self.divergence)))
+
+
+def combine_estimates(estimates: Sequence[ClientEstimate], global_gradients: Sequence[Vector]) -> LossSurface:
+    """rho, beta and delta from the estimates of K clients and their gradients at the global weights, in the same order."""
+    if not estimates or len(estimates) != len(global_gradients):
+        raise InvalidInput(
+            f"expected one gradient per estimate and at least one, got {len(global_gradients)} gradients and {len(estimates)} estimates"
+        )
+    shares = np.array([estimate.num_examples for estimate in estimates], np.float64)
+    shares /= shares.sum()
+    gradients = np.stack(global_gradients).astype(np.float64)
+    distances = np.linalg.norm(gradients - shares @ gradients, axis=1)
+    return LossSurface(
+        lipschitz=float(shares @ np.array([estimate.lipschitz for estimate in estimates])),
+        smoothness=float(max(shares @ np.array([estimate.smoothness for estimate in estimates]), MIN_SMOOTHNESS)),
+        divergence=float(shares @ distances),
+    )
+
+
+def gap(surface: LossSurface, learning_rate: float, num_steps: int) -> float:
+    """h(t) >= 0; inf on overflow. Source: Wang et al., Theorem 1."""
+    try:
+        growth = math.expm1(num_steps * math.log1p(learning_rate * surface.smoothness))
+    except OverflowError:
+        return math.inf
+    return max(0.0, surface.divergence / surface.smoothness * growth - learning_rate * surface.divergence * num_steps)
+
+
+def objective(surface: LossSurface, *, learning_rate: float, phi: float, total_steps: float, num_steps: int) -> float:
+    """G(t), the bound on the loss after `total_steps` local steps with an aggregation every t. Source: Wang et al., from Theorem 2."""
+    loss_gap = surface.lipschitz * gap(surface, learning_rate, num_steps)
+    root = math.sqrt(1.0 + 4.0 * total_steps**2 * phi * learning_rate * loss_gap / num_steps)
+    return (1.0 + root) / (2.0 * learning_rate * phi * total_steps) + loss_gap

@@ -1,0 +1,178 @@
+"""Controllers of the local steps per round (tau), as pure functions of state and round report."""
+
+from __future__ import annotations
+
+import math
+from typing import Protocol
+
+import msgspec
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.training.tau.adaptive import MIN_SMOOTHNESS, LossSurface, objective
+from drlctl.runtime.training.tau.sketch import SKETCH_SIZE
+
+MORE_GRADIENTS = 1
+"""Additional gradients per client and round for adaptive tau: one at the client's own weights. The first step provides the one at the
+global weights.
+"""
+MORE_BYTES = 4 * SKETCH_SIZE
+"""Maximum additional bytes per update, for the sketch of that gradient."""
+
+SEARCH_FACTOR = 10
+"""Largest factor by which an adaptive tau grows between rounds."""
+
+
+class RoundReport(msgspec.Struct, frozen=True, kw_only=True):
+    """Cost and loss surface of the last round. Costs are in the budget's unit: seconds, joules or bytes."""
+
+    step_cost: float
+    """c, the cost of one local step: the slowest client's time, or the sum of energies."""
+    aggregation_cost: float
+    """b, the cost of one aggregation."""
+    spent: float
+    """Cost of the whole round."""
+    surface: LossSurface | None = None
+    """None if nothing was estimated; tau then stays the same."""
+
+    def __post_init__(self) -> None:
+        costs = (self.step_cost, self.aggregation_cost, self.spent)
+        if not all(0.0 <= cost < math.inf for cost in costs):
+            raise ValueError(f"costs of a round must be finite and >= 0, got {costs}")
+
+
+def round_report(tau: int, compute_s: float, other_s: float, surface: LossSurface | None) -> RoundReport:
+    """The report of a round of `tau` steps, with `compute_s` at clients and `other_s` elsewhere. Extra gradients count as overhead."""
+    step_s = compute_s / (tau + (MORE_GRADIENTS if surface is not None else 0))
+    total_s = compute_s + other_s
+    return RoundReport(step_cost=step_s, aggregation_cost=max(0.0, total_s - tau * step_s), spent=total_s, surface=surface)
+
+
+class TauState(msgspec.Struct, frozen=True, kw_only=True):
+    """State of a controller, with its decision."""
+
+    tau: int
+    """Local steps of the next round."""
+    spent: float = 0.0
+    """Part of the budget spent so far."""
+    surface: LossSurface | None = None
+    """The last finite estimate."""
+    discard: bool = False
+    """The last round diverged, so the next one starts from the weights before it."""
+    finished: bool = False
+    """The budget does not allow another round."""
+
+
+class TauController(Protocol):
+    """Chooses tau after each aggregation."""
+
+    def start(self) -> TauState:
+        """The state before the first round."""
+        ...
+
+    def next(self, state: TauState, report: RoundReport) -> TauState:
+        """The state after a round."""
+        ...
+
+
+def affordable_steps(remaining: float, step_cost: float, aggregation_cost: float) -> int | None:
+    """Local steps that `remaining` buys besides one aggregation. Negative if it does not buy the aggregation, None if unlimited."""
+    if math.isinf(remaining) or (step_cost == 0.0 and remaining >= aggregation_cost):
+        return None
+    if step_cost == 0.0:
+        return -1
+    return math.floor((remaining - aggregation_cost) / step_cost)
+
+
+def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, tau: int) -> TauState:
+    """Subtract the round's cost, and reduce the next tau to the remaining budget, or finish."""
+    spent = state.spent + report.spent
+    steps = affordable_steps(budget - spent - reserve, report.step_cost, report.aggregation_cost)
+    finished = steps is not None and steps < 1
+    next_tau = tau if steps is None or finished else min(tau, steps)
+    return msgspec.structs.replace(state, tau=next_tau, spent=spent, finished=finished)
+
+
+class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
+    """A constant tau, the baseline. Only the last round may be shorter, to stay within the budget."""
+
+    tau: int
+    budget: float = math.inf
+
+    def __post_init__(self) -> None:
+        if self.tau < 1 or not self.budget > 0.0:
+            raise InvalidConfig(f"tau must be >= 1 and the budget > 0, got {self.tau} and {self.budget}")
+
+    def start(self) -> TauState:
+        """The configured tau."""
+        return TauState(tau=self.tau)
+
+    def next(self, state: TauState, report: RoundReport) -> TauState:
+        """The same tau as long as the budget lasts. Discards a diverged round."""
+        discard = report.surface is not None and not report.surface.is_finite()
+        return _spend(msgspec.structs.replace(state, discard=discard), report, self.budget, 0.0, self.tau)
+
+
+class DecidedTau(msgspec.Struct, frozen=True, kw_only=True):
+    """Keeps the tau of the last round. The server replaces it when a new decision arrives."""
+
+    tau: int
+    """Used until the first decision."""
+
+    def start(self) -> TauState:
+        """The configured tau."""
+        return TauState(tau=self.tau)
+
+    def next(self, state: TauState, report: RoundReport) -> TauState:
+        """The tau of the last round. Discards a diverged round."""
+        discard = report.surface is not None and not report.surface.is_finite()
+        return msgspec.structs.replace(state, spent=state.spent + report.spent, discard=discard)
+
+
+class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
+    """Minimises G(t) after each round. Source: Wang et al., JSAC 2019, Algorithm 2."""
+
+    learning_rate: float
+    """eta of the local steps."""
+    budget: float
+    """R, in the unit of the reports' costs."""
+    phi: float = 0.025
+    """Weight of the number of steps against divergence. The paper uses 0.025 for a convex loss, 5e-5 for a CNN."""
+    max_tau: int = 100
+
+    def __post_init__(self) -> None:
+        positive = (self.learning_rate, self.budget, self.phi)
+        if not all(0.0 < value < math.inf for value in positive):
+            raise InvalidConfig(f"learning_rate, budget and phi must be finite and > 0, got {positive}")
+        if self.max_tau < 1:
+            raise InvalidConfig(f"max_tau must be >= 1, got {self.max_tau}")
+
+    def start(self) -> TauState:
+        """tau = 1, because there is no estimate yet."""
+        return TauState(tau=1)
+
+    def next(self, state: TauState, report: RoundReport) -> TauState:
+        """argmin of G within the search range. After a diverged round, tau is 1 and the older estimates are kept.
+
+        Reserves one local step and one aggregation of the budget for the loss of the final weights.
+        """
+        reserve = report.step_cost + report.aggregation_cost
+        if report.surface is not None and not report.surface.is_finite():
+            return _spend(msgspec.structs.replace(state, discard=True), report, self.budget, reserve, 1)
+        surface = state.surface
+        if report.surface is not None:
+            surface = msgspec.structs.replace(report.surface, smoothness=max(report.surface.smoothness, MIN_SMOOTHNESS))
+        tau = state.tau if surface is None else self.best_tau(surface, report, state.tau)
+        return _spend(msgspec.structs.replace(state, surface=surface, discard=False), report, self.budget, reserve, tau)
+
+    def best_tau(self, surface: LossSurface, report: RoundReport, previous: int) -> int:
+        """argmin of G(t) over 1 .. min(SEARCH_FACTOR previous, max_tau); the smallest in case of a tie."""
+        reserve = report.step_cost + report.aggregation_cost
+        usable = self.budget - reserve
+        if usable <= 0.0 or reserve == 0.0:
+            return 1
+
+        def bound(num_steps: int) -> float:
+            total = usable * num_steps / (report.step_cost * num_steps + report.aggregation_cost)
+            return objective(surface, learning_rate=self.learning_rate, phi=self.phi, total_steps=total, num_steps=num_steps)
+
+        return min(range(1, min(SEARCH_FACTOR * previous, self.max_tau) + 1), key=bound)

@@ -1,0 +1,105 @@
+"""Transfer learning: reuse the lower layers of a trained network for another task, frozen or as initial weights.
+
+Frozen layers are neither trained nor sent, and their running statistics do not change: `runtime/training/common/flat.py` excludes them from the
+vector, and training keeps them in evaluation mode. For distillation, pass a `drlctl.runtime.models.train.Teacher` to `LocalTrainer` or
+`train_network`. runtime/training/transfer/transferred.py applies all this at a job's nodes.
+
+A *layer* is a submodule with parameters, in the module's order of registration: the members of its outermost Sequential or ModuleLists.
+Wrappers around a single submodule, such as PixelInput, are skipped.
+Source: Yosinski, Clune, Bengio, Lipson, "How transferable are features in deep neural networks?", NeurIPS 2014 (arXiv:1411.1792), section
+2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+import torch
+from torch import nn
+
+from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.training.aggregation.update import find_defect
+
+
+def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str], *, freeze: bool = True) -> int:
+    """Copy the named submodules' weights and buffers ("0", "network.stages.1") from `base`, and freeze them.
+
+    Returns the number of remaining trainable parameters. Raises InvalidModel, before copying, for a layer missing in either network, or
+    whose weights differ in name or shape.
+    """
+    pairs = [(find_layer(base, name), find_layer(network, name)) for name in layers]
+    for name, (source, target) in zip(layers, pairs, strict=True):
+        if _shapes(source) != _shapes(target):
+            raise InvalidModel(f"layer {name!r} differs between the networks: {_shapes(source)} and {_shapes(target)}")
+    for source, target in pairs:
+        target.load_state_dict(source.state_dict())
+    if freeze:
+        freeze_layers(network, layers)
+    return sum(parameter.numel() for parameter in network.parameters() if parameter.requires_grad)
+
+
+def freeze_layers(network: nn.Module, layers: Sequence[str]) -> None:
+    """Exclude the named submodules from training. Raises InvalidModel, before freezing any, if one does not exist."""
+    for layer in [find_layer(network, name) for name in layers]:
+        layer.requires_grad_(False)
+
+
+def find_layer(network: nn.Module, name: str) -> nn.Module:
+    """The submodule of that dotted name. Raises InvalidModel, which lists the top-level layers."""
+    try:
+        return network.get_submodule(name)
+    except AttributeError as exc:
+        there = ", ".join(child for child, _ in network.named_children())
+        raise InvalidModel(f"the network has no layer {name!r}; its top-level layers are {there}") from exc
+
+
+def layer_names(network: nn.Module) -> tuple[str, ...]:
+    """Dotted names of the layers, lowest first. The last one is the head, of the last exit if there are several."""
+    prefix, outer = "", network
+    while len(inner := _with_parameters(outer)) == 1:
+        ((name, outer),) = inner
+        prefix += f"{name}."
+    names = []
+    for name, module in inner:
+        members = [f"{name}.{member}" for member, _ in _with_parameters(module)] if isinstance(module, nn.ModuleList) else [name]
+        names += [f"{prefix}{member}" for member in members]
+    return tuple(names)
+
+
+def lowest_layers(network: nn.Module, count: int) -> tuple[str, ...]:
+    """Names of the lowest `count` layers. Raises InvalidModel if there are fewer."""
+    names = layer_names(network)
+    if count > len(names):
+        raise InvalidModel(f"cannot reuse {count} layers; the network has {len(names)}: {', '.join(names)}")
+    return names[:count]
+
+
+def state_vector(modules: Iterable[nn.Module]) -> np.ndarray:
+    """float32 [F]: all parameters and floating-point buffers of these modules, trainable or not."""
+    parts = [tensor.detach().numpy().ravel() for tensor in _state(modules)]
+    return np.concatenate([np.zeros(0, dtype=np.float32), *parts]).astype(np.float32)
+
+
+def load_state_vector(modules: Iterable[nn.Module], vector: np.ndarray) -> None:
+    """Load the output of `state_vector`, in place. Raises InvalidTensor for another length or dtype, infinities and NaN."""
+    tensors = _state(modules)
+    sizes = [tensor.numel() for tensor in tensors]
+    if (defect := find_defect(vector, sum(sizes))) is not None:
+        got = f"{vector.dtype}{list(vector.shape)}"
+        raise InvalidTensor(f"the base's weights are {defect}: expected finite float32 [{sum(sizes)}], got {got}")
+    with torch.no_grad():
+        for tensor, part in zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True):
+            tensor.copy_(torch.tensor(part).view_as(tensor))
+
+
+def _with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:
+    return [(name, child) for name, child in module.named_children() if next(child.parameters(), None) is not None]
+
+
+def _state(modules: Iterable[nn.Module]) -> list[torch.Tensor]:
+    return [tensor for module in modules for tensor in module.state_dict().values() if tensor.is_floating_point()]
+
+
+def _shapes(module: nn.Module) -> dict[str, torch.Size]:
+    return {name: tensor.shape for name, tensor in module.state_dict().items()}

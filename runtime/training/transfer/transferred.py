@@ -1,0 +1,97 @@
+"""Transfer learning at one node of a job: frozen layers and distillation.
+
+    frozen layers alone      a client needs the state of these layers
+    with distillation        a client needs the whole base, which includes the frozen layers
+
+Distillation runs at the clients. A teacher at the server would need every example, which federated training avoids. For 64x64 images the
+examples would also be larger than the teacher.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+from torch import nn
+
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidModel
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.messages import FitJob, TransferSpec
+from drlctl.runtime.models.train import Teacher
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.transfer.base_model import digest_of
+from drlctl.runtime.training.transfer.layers import (
+    find_layer,
+    freeze_layers,
+    layer_names,
+    load_state_vector,
+    lowest_layers,
+    reuse_layers,
+    state_vector,
+)
+from drlctl.runtime.training.transfer.pretraining import BASE_NAME, make_base
+
+
+class Transferred:
+    """A network whose lowest layers come from a pretrained base. They are frozen, and `take_over` fills them.
+
+    Raises InvalidModel for more layers than the network has, or a base whose layers differ.
+    """
+
+    def __init__(self, job: FitJob, transfer: TransferSpec, network: nn.Module) -> None:
+        self._spec, self._network = transfer, network
+        self._layers = lowest_layers(network, transfer.frozen)
+        self._base = make_base(job, transfer)
+        if transfer.frozen + transfer.tuned:
+            self._reuse(self._base, transfer.frozen + transfer.tuned)  # refuse a base that does not fit early
+        freeze_layers(network, self._layers)
+        if not flat.num_trainable(network):
+            raise InvalidModel(f"{transfer.frozen} frozen layers leave nothing to train; the layers are {', '.join(layer_names(network))}")
+        distil = transfer.distil
+        self.teacher = Teacher(network=self._base, temperature=distil.temperature, share=distil.share) if distil is not None else None
+        """The teacher of local steps, usable once the base has arrived."""
+        self.digest = ""
+        """Digest of the current base; empty before it arrives."""
+
+    @property
+    def lacks_base(self) -> bool:
+        """Whether local steps must wait for the base."""
+        return self._spec.clients_need_base and not self.digest
+
+    def begin_from(self, base: nn.Module) -> np.ndarray:
+        """At the server: copy frozen and tuned layers from the base. Returns the part of the base that clients need, float32 [F]."""
+        self._reuse(base, self._spec.frozen + self._spec.tuned)
+        freeze_layers(self._network, self._layers)
+        return state_vector([base] if self.teacher is not None else [find_layer(base, name) for name in self._layers])
+
+    def take_over(self, vector: np.ndarray) -> None:
+        """At a client: use the received base, float32 [F]. Raises InvalidTensor for another network's."""
+        if self.teacher is not None:
+            load_state_vector([self._base], vector)
+            self._reuse(self._base, self._spec.frozen)
+        else:
+            load_state_vector([find_layer(self._network, name) for name in self._layers], vector)
+        self.digest = digest_of(vector)
+
+    def save(self, folder: Path) -> None:
+        """Save the base, so that a restarted node need not receive it again. Raises OSError."""
+        modules = [self._base] if self.teacher is not None else [find_layer(self._network, name) for name in self._layers]
+        write_atomically(folder / BASE_NAME, save({"base": state_vector(modules)}))
+
+    def restore(self, folder: Path) -> None:
+        """Load a saved base, if there is one. Raises InvalidCheckpoint."""
+        path = folder / BASE_NAME
+        if not path.is_file():
+            return
+        try:
+            self.take_over(load(path.read_bytes())["base"])
+        except (OSError, KeyError, SafetensorError, ValueError) as exc:
+            raise InvalidCheckpoint(f"cannot read this job's base from {path}: {exc}") from exc
+
+    def _reuse(self, base: nn.Module, count: int) -> None:
+        names = lowest_layers(self._network, count)
+        if (theirs := lowest_layers(base, count)) != names:
+            raise InvalidModel(f"expected a base whose lowest layers are {', '.join(names)}, got {', '.join(theirs)}")
+        reuse_layers(base, self._network, names, freeze=False)
