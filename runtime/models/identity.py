@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl import runtime
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.models.fingerprints import Source, follow_imports, hash_sources, read_source
 from drlctl.runtime.models.zoo import ModelSpec
@@ -20,8 +21,8 @@ RUNTIME = "drlctl.runtime"
 PACKAGES = ("artifacts", "inference", "models", "pictures.py")
 """Packages and modules of the runtime whose code can change a built model."""
 
-BUILDER = f"{RUNTIME}.models.builder"
-TRAINING = f"{RUNTIME}.models.trained_network"
+BUILDER = "drlctl.runtime.models.builder"
+TRAINING = "drlctl.runtime.models.trained_network"
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +68,7 @@ def _all_sources() -> dict[str, Source]:
 
     Parsing takes 0.4 s, so the result is cached on disk until a file changes.
     """
-    folder = Path(__file__).parents[1]
+    folder = Path(runtime.__file__).parent
     paths = sorted(path for name in PACKAGES for path in ([folder / name] if name.endswith(".py") else (folder / name).rglob("*.py")))
     texts = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
     text_sha256 = hashlib.sha256(b"".join(name.encode() + hashlib.sha256(text).digest() for name, text in texts.items())).hexdigest()

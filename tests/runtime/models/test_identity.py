@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from drlctl import runtime
 from drlctl.runtime.models import identity
 from drlctl.runtime.models.fingerprints import Source
 from drlctl.runtime.models.identity import RUNTIME, content_key, sources_of, weights_key
@@ -16,21 +17,21 @@ DIGITS = ZOO["digits-cnn"]
 TRAINING = (
     "artifacts.examples",
     "models.datasets.digits",
-    "models.exits",
+    "models.learn.exits",
     "models.networks.blocks",
     "models.networks.digits",
-    "models.train",
+    "models.learn.train",
     "pictures",
 )
 BUILDING = (
     "artifacts.manifest",
     "inference.early_exit",
     "inference.engine",
-    "models.builder",
-    "models.compression",
-    "models.graph_variants",
-    "models.measure",
-    "models.variant_names",
+    "models.building.builder",
+    "models.learn.compression",
+    "models.quantise.graph_variants",
+    "models.building.measure",
+    "models.spec.variant_names",
 )
 UNRELATED = (
     "artifacts.store",
@@ -41,9 +42,9 @@ UNRELATED = (
     "messages",
     "models.build",
     "models.difficulty",
-    "models.identity",
+    "models.spec.identity",
     "models.networks.resnet",
-    "models.zoo",
+    "models.spec.zoo",
     "transport.codecs",
 )
 
@@ -65,7 +66,7 @@ def test_a_change_reaches_what_depends_on_it(
 
 def test_every_module_named_here_exists() -> None:
     """All modules that the keys name exist."""
-    folder = Path(identity.__file__).parents[1]
+    folder = Path(runtime.__file__).parent
     paths = [folder.joinpath(*module.split(".")) for module in (*TRAINING, *BUILDING, *UNRELATED)]
     assert [path for path in paths if not path.with_suffix(".py").is_file() and not path.is_dir()] == []
 
@@ -73,7 +74,7 @@ def test_every_module_named_here_exists() -> None:
 def test_a_network_and_what_it_is_made_of_count() -> None:
     """A network's code includes the modules that it uses."""
     names = {name.rpartition(".")[2] for name in sources_of(ZOO["resnet-small"]) if ".networks." in name}
-    assert names == {"plain", "resnet", "blocks"}
+    assert names == {"plain", "resnet", "blocks", "factories", "pixels", "state_dicts"}
 
 
 def test_keys_follow_the_specification(tiny_spec: ModelSpec) -> None:
