@@ -22,8 +22,8 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import segment_key
 from drlctl.runtime.inference.batching import fixed_fraction
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.batch_axis import BATCH
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.models.graph.batch_axis import BATCH
 
 SIZES = (1, 2, 4, 8, 16)
 ROUNDS, REPEATS = 60, 4

@@ -19,17 +19,17 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
-from drlctl.runtime.models.compression import FORMS, Trained
-from drlctl.runtime.models.counting import count_flops, count_parameters
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.splitting import SplitSpec
-from drlctl.runtime.models.exits import add_exits, find_places
-from drlctl.runtime.models.graph_variants import VARIANTS, calibration_inputs
-from drlctl.runtime.models.pixels import PixelInput
-from drlctl.runtime.models.staged_graph import StagedGraph
-from drlctl.runtime.models.train import exit_logits, seeded, train_network
-from drlctl.runtime.models.trial import trial_session
-from drlctl.runtime.models.zoo import FitSpec
+from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.graph.trial import trial_session
+from drlctl.runtime.models.learn.compression import FORMS, Trained
+from drlctl.runtime.models.learn.counting import count_flops, count_parameters
+from drlctl.runtime.models.learn.exits import add_exits, find_places
+from drlctl.runtime.models.learn.train import exit_logits, seeded, train_network
+from drlctl.runtime.models.networks.pixels import PixelInput
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.spec.zoo import FitSpec
 
 CHANNELS = 24
 FIT = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)

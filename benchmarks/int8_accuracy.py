@@ -21,7 +21,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.registry import find_spec
-from drlctl.runtime.models.zoo import ModelSpec
+from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.pictures import Frame, read_pictures
 
 NUM_PICTURES = 1500

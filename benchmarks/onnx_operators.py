@@ -24,7 +24,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.variant_names import AddOptions
 
 
 class Verdict(NamedTuple):

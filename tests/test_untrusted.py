@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import FitJob, NetworkSpec, TransferSpec
-from drlctl.runtime.models.factories import find_factory
+from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.training.access import TrainingAccess
 from tests.agents.bundles import make_bundle
 

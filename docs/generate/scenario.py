@@ -15,7 +15,7 @@ from drlctl.envs.scenario import Scenario, Techniques, shipped_scenarios
 from drlctl.runtime.config import range_text
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.models.zoo import ZOO
+from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.protocol.peer_offload import HandoverConfig
 from drlctl.runtime.topology import TierConfig
 from drlctl.runtime.training.aggregation import AGGREGATORS

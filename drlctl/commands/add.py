@@ -91,8 +91,8 @@ def command(
     metadata, else they are assumed.  The command prints each setting with its origin.
     """
     from drlctl.console.output import ProgressLine, print_json
-    from drlctl.runtime.models.added.settings import Settings
-    from drlctl.runtime.models.variant_names import AddOptions
+    from drlctl.runtime.models.spec.settings import Settings
+    from drlctl.runtime.models.spec.variant_names import AddOptions
     from drlctl.workflows.modelling.building import add_model
     from drlctl.workflows.modelling.models import parse_inputs
 
@@ -186,7 +186,7 @@ def print_description(built: Built, wide: bool) -> None:
 def print_remarks(built: Built) -> None:
     """Print what a model lacks, and the signs that its settings are wrong."""
     from drlctl.console.output import print_text
-    from drlctl.runtime.models.added.settings import ASSUMED
+    from drlctl.runtime.models.spec.settings import ASSUMED
 
     for note in built.notes:
         print_text(f"note: {note}")

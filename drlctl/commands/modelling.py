@@ -76,7 +76,7 @@ def build_command(
     """
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.errors import InvalidConfig
-    from drlctl.runtime.models.variant_names import BuildOptions
+    from drlctl.runtime.models.spec.variant_names import BuildOptions
     from drlctl.workflows.modelling.building import build_model
     from drlctl.workflows.modelling.models import parse_inputs
 
@@ -142,7 +142,7 @@ def exits_command(
     the validation split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
     """
     from drlctl.console.output import ProgressLine, print_json
-    from drlctl.runtime.models.variant_names import BuildOptions
+    from drlctl.runtime.models.spec.variant_names import BuildOptions
     from drlctl.workflows.modelling.building import build_model
 
     options = BuildOptions(name=name, epochs=epochs or 0, variants=split_names(variants), flip=flip, num_exits=at)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
     from drlctl.runtime.inference.difficulty import DifficultyCard
     from drlctl.runtime.messages import TensorSpec
-    from drlctl.runtime.models.zoo import ModelSpec
+    from drlctl.runtime.models.spec.zoo import ModelSpec
     from drlctl.workflows.modelling.models import Cut, Entry
 
 ADDED_FOLDER = "added as a folder"

@@ -58,7 +58,7 @@ def command(
     from drlctl.experiments.output.terminal import print_grid, print_lines
     from drlctl.experiments.studies.techniques.effects import lost_notice
     from drlctl.experiments.studies.techniques.table import effect_grid, legend
-    from drlctl.runtime.models.variant_names import BuildOptions
+    from drlctl.runtime.models.spec.variant_names import BuildOptions
     from drlctl.workflows.modelling.building import choose_model
     from drlctl.workflows.profiles.profiling import scenario_of
     from drlctl.workflows.studies.techniques import show_techniques

@@ -88,13 +88,13 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     reconstruction_ssim: tuple[float, ...] = ()
     """Structural similarity between pictures and their best reconstruction from each cut 0..S; empty if it was not measured.
 
-    `drlctl profile --privacy` measures it (runtime/models/privacy.py)."""
+    `drlctl profile --privacy` measures it (runtime/models/privacy/leakage.py)."""
     size_bytes: int
     """File size of the whole model with all exits."""
     num_parameters: int = 0
     """Of the trained network with all exits."""
     flops: int = 0
-    """Operations for one input through all stages and heads, as counted by `drlctl.runtime.models.counting`."""
+    """Operations for one input through all stages and heads, as counted by `drlctl.runtime.models.learn.counting`."""
 
     @property
     def stored_bytes(self) -> int:
@@ -162,7 +162,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     own_outputs: tuple[TensorType, ...] = ()
     """The outputs of a user's network."""
     origins: dict[str, str] = {}
-    """Name of a setting -> where its value comes from (runtime/models/added/settings.py)."""
+    """Name of a setting -> where its value comes from (runtime/models/spec/settings.py)."""
     notes: tuple[str, ...] = ()
     """What the model lacks and why, such as cuts or a variant."""
     warnings: tuple[str, ...] = ()

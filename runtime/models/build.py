@@ -12,9 +12,9 @@ from pathlib import Path
 from drlctl.runtime.errors import MissingExtra
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
-from drlctl.runtime.models.identity import content_key, weights_key
 from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
-from drlctl.runtime.models.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.identity import content_key, weights_key
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.progress import Progress, silent
 
 
@@ -79,7 +79,7 @@ def _ensure_in(parent: Path, spec: ModelSpec, cache: Path | None, progress: Prog
 
 def _builder() -> Callable[[ModelSpec, Path, Path, Progress], None]:
     try:
-        build: Callable[[ModelSpec, Path, Path, Progress], None] = importlib.import_module("drlctl.runtime.models.builder").build
+        build: Callable[[ModelSpec, Path, Path, Progress], None] = importlib.import_module("drlctl.runtime.models.building.builder").build
     except ModuleNotFoundError as exc:
         raise MissingExtra(f"building a model needs {exc.name}: pip install 'drlctl[train]'") from exc
     return build

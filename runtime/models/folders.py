@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read
 from drlctl.runtime.artifacts.store import manifest_file, stored_files
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.files import below, cache_dir, locked
-from drlctl.runtime.models.zoo import NAME_PATTERN
+from drlctl.runtime.models.spec.zoo import NAME_PATTERN
 
 KEY_DIGITS = 16
 

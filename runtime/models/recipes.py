@@ -10,7 +10,7 @@ import msgspec
 from drlctl.runtime.errors import DrlctlError, InvalidDataset
 from drlctl.runtime.files import below, cache_dir, data_dir, locked
 from drlctl.runtime.models.added import hub
-from drlctl.runtime.models.variant_names import BuildOptions
+from drlctl.runtime.models.spec.variant_names import BuildOptions
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,7 +21,7 @@ from drlctl.runtime.errors import InvalidConfig, MissingExtra, UnknownModel, unk
 from drlctl.runtime.files import models_dir, read_json, write_json
 from drlctl.runtime.models.folders import cached_models, check_whole, copy_folder, folders_of, is_whole
 from drlctl.runtime.models.recipes import RECIPES, Recipe
-from drlctl.runtime.models.zoo import NAME_PATTERN, ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ def known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
 
 def _from_recipe(recipe: Recipe) -> ModelSpec:
     try:
-        make_spec = importlib.import_module("drlctl.runtime.models.custom_spec").make_spec
+        make_spec = importlib.import_module("drlctl.runtime.models.added.training_spec").make_spec
     except ModuleNotFoundError as exc:
         raise MissingExtra(f"building a model needs {exc.name}: pip install 'drlctl[train]'") from exc
     photographs = recipe.photographs()  # before the weights, which are easier to get

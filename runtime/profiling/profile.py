@@ -106,13 +106,13 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """
     size_bytes: int
     loaded_bytes: int = 0
-    """Growth of a process's resident set size when all segments are loaded (runtime/models/memory_use.py); 0: not measured."""
+    """Growth of a process's resident set size when all segments are loaded (runtime/models/building/memory_use.py); 0: not measured."""
     codecs: dict[str, CodecProfile] = {}
     """The codecs that the scenario allows, except identity."""
     reconstruction_nmse: tuple[float, ...] = ()
     """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself, 1 for the mean picture.
 
-    Empty unless measured with `drlctl profile --privacy`. Source: runtime/models/reconstruction.py.
+    Empty unless measured with `drlctl profile --privacy`. Source: runtime/models/privacy/reconstruction.py.
     """
     reconstruction_ssim: tuple[float, ...] = ()
     """Structural similarity of that reconstruction: 1 for the input itself. Empty like `reconstruction_nmse`."""

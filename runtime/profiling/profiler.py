@@ -26,7 +26,7 @@ from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.messages import TIERS, Decision, LinkView, Result, Span, Tier, Work
-from drlctl.runtime.models.similarity import distance_correlation
+from drlctl.runtime.models.privacy.similarity import distance_correlation
 from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference
 from drlctl.runtime.profiling.profile import FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
 from drlctl.runtime.progress import Progress, silent

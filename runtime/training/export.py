@@ -1,6 +1,6 @@
 """Export a trained job as a model that nodes can serve. Needs the `train` extra.
 
-The result is a model directory (runtime/models/builder.py) with one variant.
+The result is a model directory (runtime/models/building/builder.py) with one variant.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TensorSpec
-from drlctl.runtime.models.builder import build
+from drlctl.runtime.models.building.builder import build
+from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
-from drlctl.runtime.models.factories import taken_arguments
-from drlctl.runtime.models.measure import write_manifest
-from drlctl.runtime.models.trained_network import ListedLogits
-from drlctl.runtime.models.zoo import FitSpec, ModelSpec
+from drlctl.runtime.models.learn.trained_network import ListedLogits
+from drlctl.runtime.models.networks.factories import taken_arguments
+from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.data.job import SENSORS

@@ -16,11 +16,11 @@ from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.models.added.description import Setting, describe
 from drlctl.runtime.models.build import build_own, ensure_model
-from drlctl.runtime.models.fingerprints import hash_data, hash_factory
-from drlctl.runtime.models.memory_use import loaded_bytes
+from drlctl.runtime.models.building.memory_use import loaded_bytes
 from drlctl.runtime.models.registry import add_folder, find_spec, names
-from drlctl.runtime.models.variant_names import FORM_NAMES, GRAPH_NAMES, AddOptions, BuildOptions, default_name
-from drlctl.runtime.models.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, AddOptions, BuildOptions, default_name
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.progress import Progress
 
 DEFAULT_ARCHITECTURE = "resnet-small"
@@ -54,7 +54,7 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes: int
     """All its files."""
     loaded_bytes: int | None = None
-    """Memory with all segments loaded (runtime/models/memory_use.py); None: not measured."""
+    """Memory with all segments loaded (runtime/models/building/memory_use.py); None: not measured."""
     stage_reference_s: tuple[float, ...]
     head_reference_s: tuple[float, ...]
     confidence: Confidence | None = None
@@ -147,7 +147,7 @@ def is_made_of(spec: ModelSpec, target: str) -> bool:
 
 def _with_all_forms(target: str, options: BuildOptions) -> BuildOptions:
     require("train")
-    from drlctl.runtime.models.factories import taken_arguments
+    from drlctl.runtime.models.networks.factories import taken_arguments
 
     import_from_here()
     factory = ZOO[target].factory if target in ZOO else target
@@ -161,7 +161,7 @@ def _with_all_forms(target: str, options: BuildOptions) -> BuildOptions:
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
     """The model before and after a variant is added, with measured memory.  Raises like `with_variant` and `ensure_model`."""
     require("train")
-    from drlctl.runtime.models.custom_spec import with_variant
+    from drlctl.runtime.models.added.training_spec import with_variant
 
     spec = with_variant(find_spec(name), variant, flops_share, new_name)
     import_from_here()
@@ -193,7 +193,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
 
 
 def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
-    from drlctl.runtime.models.custom_spec import make_spec
+    from drlctl.runtime.models.added.training_spec import make_spec
 
     import_from_here()
     if target not in ZOO and ":" not in target and target in names():

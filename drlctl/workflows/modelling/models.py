@@ -22,13 +22,13 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.build import find_model
 from drlctl.runtime.models.difficulty import read_difficulty
 from drlctl.runtime.models.registry import find_spec, known_spec, names
-from drlctl.runtime.models.variant_names import AddOptions
-from drlctl.runtime.models.zoo import ModelSpec
+from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.spec.zoo import ModelSpec
 
 if TYPE_CHECKING:
     import onnx
 
-    from drlctl.runtime.models.cut_points import Candidate
+    from drlctl.runtime.models.graph.cut_points import Candidate
 
 
 log = logging.getLogger(__name__)
@@ -122,7 +122,7 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
     Raises InvalidModel for a factory that makes no network, or none that can be built; MissingExtra without torch.
     """
     require("train")
-    from drlctl.runtime.models.partition import find_stages, stage_at
+    from drlctl.runtime.models.graph.partition import find_stages, stage_at
 
     import_from_here()
     spec = _spec_to_split(target, shape, dtype)
@@ -161,10 +161,10 @@ def _export(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[onnx.ModelPr
     """The graph of an untrained network or of an ONNX file, and its number of parameters."""
     import torch
 
-    from drlctl.runtime.models.added.onnx_file import graph_size, read_graph, without_maps
-    from drlctl.runtime.models.builder import prepared
-    from drlctl.runtime.models.export import export_graph
-    from drlctl.runtime.models.network_variants import make_untrained
+    from drlctl.runtime.models.building.builder import prepared
+    from drlctl.runtime.models.graph.onnx_file import graph_size, read_graph, without_maps
+    from drlctl.runtime.models.learn.export import export_graph
+    from drlctl.runtime.models.learn.network_variants import make_untrained
 
     if spec.graph:
         model, _ = prepared(spec, without_maps(read_graph(Path(spec.graph))), inputs)

@@ -16,10 +16,10 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 
 try:
-    from drlctl.runtime.models.measure import write_manifest
-    from drlctl.runtime.models.privacy import CutPrivacy, measure_privacy
-    from drlctl.runtime.models.reconstruction import AttackSpec
-    from drlctl.runtime.models.trained_network import examples_of
+    from drlctl.runtime.models.building.measure import write_manifest
+    from drlctl.runtime.models.learn.trained_network import examples_of
+    from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
+    from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 except ModuleNotFoundError as exc:
     raise MissingExtra(f"measuring privacy trains an attack network and needs {exc.name}: pip install 'drlctl[train]'") from exc
 

@@ -22,7 +22,7 @@ from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import ensure_model, ensure_models
-from drlctl.runtime.models.memory_use import loaded_bytes
+from drlctl.runtime.models.building.memory_use import loaded_bytes
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.inspection import (
     NUM_INSPECTIONS,

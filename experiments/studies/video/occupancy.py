@@ -17,12 +17,12 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.factories import make_network
-from drlctl.runtime.models.identity import weights_key
-from drlctl.runtime.models.pixels import PixelInput
-from drlctl.runtime.models.train import Progress, one_thread, train_network
-from drlctl.runtime.models.trained_network import ListedLogits
-from drlctl.runtime.models.zoo import FitSpec, ModelSpec
+from drlctl.runtime.models.learn.train import Progress, one_thread, train_network
+from drlctl.runtime.models.learn.trained_network import ListedLogits
+from drlctl.runtime.models.networks.factories import make_network
+from drlctl.runtime.models.networks.pixels import PixelInput
+from drlctl.runtime.models.spec.identity import weights_key
+from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 
 FACTORY = "drlctl.runtime.models.networks.cells:cell_network"
 FIT = FitSpec(epochs=16, batch_size=8, learning_rate=6e-3, max_shift_pixels=0)

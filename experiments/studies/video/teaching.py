@@ -22,7 +22,7 @@ from drlctl.experiments.studies.video.occupancy import FIT, answer_cells, cell_s
 from drlctl.experiments.studies.video.pseudo_labels import background, moving_pixels, occupied_cells
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.zoo import FitSpec
+from drlctl.runtime.models.spec.zoo import FitSpec
 from drlctl.runtime.progress import Progress, silent
 
 COPIES = 6

@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
-from drlctl.runtime.models.added.settings import ASSUMED
+from drlctl.runtime.models.spec.settings import ASSUMED
 from drlctl.runtime.pictures import PictureSpec
 
 SHOWN_CLASSES = 3

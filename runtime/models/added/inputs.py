@@ -13,8 +13,8 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.added.settings import ASSUMED, Settings, Source
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
+from drlctl.runtime.models.spec.variant_names import AddOptions
 from drlctl.runtime.pictures import IMAGENET, PictureSpec
 
 PICTURE_SIDE = 224

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, PROBA
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, unknown_name
 from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, yolo_cells
 from drlctl.runtime.inference.quality import KINDS
-from drlctl.runtime.models.added.settings import ASSUMED, OPTION, Settings, Source, merge
+from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 
 GRAPH = "the graph"
 UNKNOWN = "not known"

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.added.settings import ASSUMED, Settings, Source
+from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"

@@ -21,7 +21,8 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.models.added import hub, onnx_file
+from drlctl.runtime.models.added import hub
+from drlctl.runtime.models.added.imported_files import import_example, import_graph, import_weights
 from drlctl.runtime.models.added.inputs import (
     OTHER_LENGTH,
     PICTURE_SETTINGS,
@@ -38,20 +39,20 @@ from drlctl.runtime.models.added.inputs import (
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import config_folder, published_settings
-from drlctl.runtime.models.added.settings import ASSUMED, OPTION, Settings, Source, merge
-from drlctl.runtime.models.custom_spec import SMALL_BATCH, hash_source
+from drlctl.runtime.models.added.training_spec import SMALL_BATCH, hash_source
 from drlctl.runtime.models.datasets import check_exists, detect
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds, read_rate_hz
-from drlctl.runtime.models.factories import call_factory
-from drlctl.runtime.models.fingerprints import hash_factory
-from drlctl.runtime.models.imported_files import import_example, import_graph, import_weights
-from drlctl.runtime.models.trained_network import own_network
-from drlctl.runtime.models.untouched import in_onnx_runtime, in_pytorch
-from drlctl.runtime.models.variant_names import AddOptions, default_name
-from drlctl.runtime.models.zoo import PICTURES, ZOO, ModelSpec
+from drlctl.runtime.models.graph import onnx_file
+from drlctl.runtime.models.graph.untouched import in_onnx_runtime, in_pytorch
+from drlctl.runtime.models.learn.trained_network import own_network
+from drlctl.runtime.models.networks.factories import call_factory
+from drlctl.runtime.models.spec.fingerprints import hash_factory
+from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
+from drlctl.runtime.models.spec.variant_names import AddOptions, default_name
+from drlctl.runtime.models.spec.zoo import PICTURES, ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, find_pictures
 from drlctl.runtime.transport.codecs.payload import check_fits
 from drlctl.runtime.transport.codecs.raw import spec_of

@@ -20,7 +20,7 @@ from numpy.lib.npyio import NpzFile
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.models.datasets.raw_dataset import PARTS
-from drlctl.runtime.models.fingerprints import code
+from drlctl.runtime.models.spec.fingerprints import code
 
 BUILT_IN = ("digits",)
 """Names of the modules in this package that have CLASSES and `load_splits(seed)`."""

@@ -19,7 +19,7 @@ from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_p
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.datasets.folder import Pictures
-    from drlctl.runtime.models.zoo import ModelSpec
+    from drlctl.runtime.models.spec.zoo import ModelSpec
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from drlctl.runtime.models.pixels import PixelInput
+from drlctl.runtime.models.networks.pixels import PixelInput
 
 CHANNELS = 16
 GRID, TIME_GRID = 4, 8

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.models.networks.blocks import conv_norm
-from drlctl.runtime.models.pixels import PixelInput
+from drlctl.runtime.models.networks.pixels import PixelInput
 
 STAGES = (
     ((16, 2), (16, 1)),

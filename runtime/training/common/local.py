@@ -25,7 +25,7 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig
 from drlctl.runtime.messages import LocalSpec
-from drlctl.runtime.models.train import Teacher, objective, set_training_mode
+from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
 from drlctl.runtime.training.common.steps import GRADIENT, STEP

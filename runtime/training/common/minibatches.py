@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from drlctl.runtime.models.train import one_thread
+from drlctl.runtime.models.learn.train import one_thread
 
 
 def minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.ndarray:

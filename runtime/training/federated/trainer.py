@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, UpdateHeader
-from drlctl.runtime.models.factories import make_network
+from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer

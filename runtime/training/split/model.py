@@ -14,7 +14,7 @@ from torch import nn
 
 from drlctl.runtime.errors import InvalidDecision, InvalidModel
 from drlctl.runtime.models.networks.digits import StagedCnn
-from drlctl.runtime.models.pixels import PixelInput
+from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.split.parties import chain_stages, split_stages
 

@@ -90,7 +90,7 @@ def split_stages(stages: Sequence[nn.Module], cuts: Sequence[int]) -> list[list[
 def loss_and_gradient(logits: Tensors, labels: np.ndarray) -> tuple[float, Tensors]:
     """Mean cross-entropy of logits [N, C] for int64 labels [N], and its gradient. Computed by the owner of the labels.
 
-    For several exits, the loss is the sum over their logits, as in `drlctl.runtime.models.train.objective`.
+    For several exits, the loss is the sum over their logits, as in `drlctl.runtime.models.learn.train.objective`.
     Raises InvalidTensor unless all logits are [N, C] and the N labels are below C.
     """
     if not logits or any(each.ndim != 2 or each.shape[:1] != labels.shape for each in logits):

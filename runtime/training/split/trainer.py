@@ -19,7 +19,7 @@ from torch import nn
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, LocalSpec
-from drlctl.runtime.models.train import set_training_mode
+from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import load_training, save_training
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness

@@ -1,7 +1,7 @@
 """Transfer learning: reuse the lower layers of a trained network for another task, frozen or as initial weights.
 
 Frozen layers are neither trained nor sent, and their running statistics do not change: `runtime/training/common/flat.py` excludes them from the
-vector, and training keeps them in evaluation mode. For distillation, pass a `drlctl.runtime.models.train.Teacher` to `LocalTrainer` or
+vector, and training keeps them in evaluation mode. For distillation, pass a `drlctl.runtime.models.learn.train.Teacher` to `LocalTrainer` or
 `train_network`. runtime/training/transfer/transferred.py applies all this at a job's nodes.
 
 A *layer* is a submodule with parameters, in the module's order of registration: the members of its outermost Sequential or ModuleLists.

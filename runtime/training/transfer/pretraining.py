@@ -16,7 +16,7 @@ from torch import nn
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig, InvalidTensor
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TransferSpec
-from drlctl.runtime.models.factories import make_network
+from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.data.job import load_job_data

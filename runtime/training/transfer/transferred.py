@@ -19,7 +19,7 @@ from torch import nn
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidModel
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TransferSpec
-from drlctl.runtime.models.train import Teacher
+from drlctl.runtime.models.learn.train import Teacher
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.transfer.base_model import digest_of
 from drlctl.runtime.training.transfer.layers import (

@@ -23,7 +23,7 @@ from drlctl.runtime.files import cache_dir, models_dir, write_json
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.variant_names import AddOptions
 from drlctl.runtime.node.process import Node, NodeConfig
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.profiler import measure_profile

@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 from torch import nn
 
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.variant_names import AddOptions
 
 
 class Backbone(nn.Module):

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.runtime.models import layer_choice
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.models.zoo import ZOO, FitSpec, ModelSpec
+from drlctl.runtime.models.quantise import layer_choice
+from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 
 TINY = msgspec.structs.replace(
     ZOO["digits-cnn"],

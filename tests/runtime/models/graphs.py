@@ -6,8 +6,8 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
-from drlctl.runtime.models.staged_graph import StagedGraph
-from drlctl.runtime.models.trial import trial_session
+from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.graph.trial import trial_session
 
 CHANNELS, SIDE = 4, 6
 SHAPE = (1, CHANNELS, SIDE, SIDE)

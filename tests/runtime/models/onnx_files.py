@@ -12,10 +12,10 @@ import onnxruntime as ort
 from PIL import Image
 
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.added.settings import Settings
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.models.spec.variant_names import AddOptions
 
 EYE = np.eye(3, dtype=np.float32)
 COLOURS = "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"

@@ -15,7 +15,7 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, MissingExtra, UnknownModel
 from drlctl.runtime.models.build import ensure_model, find_model
-from drlctl.runtime.models.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 HEAVY = ("torch", "onnx", "onnxscript", "sklearn")
 

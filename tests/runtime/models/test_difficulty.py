@@ -14,8 +14,8 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import InvalidInput, InvalidPredictor
 from drlctl.runtime.inference.binomial import brier
 from drlctl.runtime.inference.difficulty import from_levels, save_difficulty
+from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, ensure_difficulty, fit_difficulty, read_difficulty, supports_difficulty
-from drlctl.runtime.models.measure import write_manifest
 from drlctl.runtime.profiling.inspection import profile_difficulty
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.models.registry import find_spec, names, register
-from drlctl.runtime.models.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 OWN = msgspec.structs.replace(ZOO["resnet"], name="own@pictures")
 

@@ -16,7 +16,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome, Submit, TensorSpec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.zoo import ZOO
+from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session

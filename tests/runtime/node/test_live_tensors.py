@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, TensorSpec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.zoo import ModelSpec
+from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session

@@ -16,9 +16,9 @@ from torch import nn
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, TransferSpec
 from drlctl.runtime.models import networks
-from drlctl.runtime.models.factories import find_factory
 from drlctl.runtime.models.networks import NETWORKS
-from drlctl.runtime.models.zoo import ZOO
+from drlctl.runtime.models.networks.factories import find_factory
+from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.training.access import TrainingAccess, access_for
 
 NOT_FOR_JOBS = {"blocks", "cells"}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from drlctl.runtime.models.reconstruction import AttackSpec
+from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 from drlctl.runtime.profiling.profile import load_profile, save_profile
 from drlctl.workflows.profiles.privacy import NUM_SHOWN, attack_model
 from tests.envs.profiles import make_profile

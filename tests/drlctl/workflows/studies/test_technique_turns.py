@@ -11,9 +11,9 @@ from drlctl.envs.scenario import EvaluationConfig, load_scenario
 from drlctl.experiments.studies.techniques.trials import Technique, Trial
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.models.fingerprints import hash_data, hash_factory
-from drlctl.runtime.models.variant_names import BuildOptions, default_name
-from drlctl.runtime.models.zoo import ZOO
+from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.variant_names import BuildOptions, default_name
+from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.workflows.modelling.building import choose_model, is_made_for, is_made_of
 from drlctl.workflows.studies.techniques import NUM_BLOCKS, in_blocks, in_turns
 

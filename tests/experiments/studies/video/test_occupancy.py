@@ -12,7 +12,7 @@ import torch
 from drlctl.experiments.studies.video.occupancy import FIT, cell_spec, train_cells
 from drlctl.runtime.errors import InvalidDataset, InvalidModel
 from drlctl.runtime.models.networks.cells import cell_network
-from drlctl.runtime.models.pixels import PixelInput
+from drlctl.runtime.models.networks.pixels import PixelInput
 
 STRIDE = 8
 SPEC = msgspec.structs.replace(FIT, epochs=15, batch_size=4)

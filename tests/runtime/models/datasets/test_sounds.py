@@ -18,7 +18,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidDataset
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sounds import read_sound
-from drlctl.runtime.models.variant_names import AddOptions
+from drlctl.runtime.models.spec.variant_names import AddOptions
 
 RATE_HZ = 8000
 FACTORY = f"{__name__}:Loudness"

@@ -10,7 +10,7 @@ import torch
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, NetworkSpec, StragglerSpec, TauSpec, UpdateHeader
-from drlctl.runtime.models.train import objective
+from drlctl.runtime.models.learn.train import objective
 from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from drlctl.runtime.models.train import seeded
+from drlctl.runtime.models.learn.train import seeded
 from drlctl.runtime.training.common.minibatches import step_randomness, step_seed
 
 

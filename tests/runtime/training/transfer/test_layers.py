@@ -10,9 +10,9 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
 from drlctl.runtime.messages import LocalSpec
+from drlctl.runtime.models.learn.train import Teacher
 from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
-from drlctl.runtime.models.train import Teacher
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.transfer.layers import layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector

@@ -12,7 +12,7 @@ import torch
 from drlctl.runtime.errors import DrlctlError, InvalidCheckpoint, InvalidConfig, InvalidInput, InvalidModel
 from drlctl.runtime.messages import Contribution, DataSpec, DistilSpec, FitJob, LocalSpec, NetworkSpec, TauSpec, TransferSpec
 from drlctl.runtime.models.networks.compact import compact_cnn
-from drlctl.runtime.models.pixels import PixelInput
+from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Evaluate, LocalDone, LocalSteps, Prepare, Save

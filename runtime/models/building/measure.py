@@ -1,0 +1,146 @@
+"""Measurements of a built model: times, accuracies, and the thresholds of early exits."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.models.building.reference import measure_references
+from drlctl.runtime.pictures import PictureFiles
+from drlctl.runtime.transport.codecs.payload import pack
+
+
+class Evaluation(NamedTuple):
+    """The quality of one variant's answers."""
+
+    results: ExitResults
+    mean_scores: tuple[float, ...]
+    """Of each exit, 0..1."""
+
+
+def evaluate(engine: Engine, examples: Examples) -> dict[str, Evaluation]:
+    """Variant -> quality of each exit's answers to labelled examples."""
+    return {variant: _evaluate_variant(engine, variant, examples) for variant in engine.manifest.variants}
+
+
+def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Evaluation:
+    """Only logits of classes have an entropy; for other answers it is 0."""
+    ends, kind = engine.manifest.exit_ends, kind_of(engine.manifest)
+    reading = engine.manifest.reading
+    scores, entropies = np.zeros((2, len(ends), len(examples.labels)))
+
+    def answer_example(index: int) -> None:
+        inputs = examples.inputs(index)
+        for exit, end in enumerate(ends):
+            answer = engine.run(variant, 0, end, exit, inputs)
+            scores[exit, index] = kind.grade(answer, examples.labels[index])
+            if engine.manifest.answer == CLASS:
+                entropies[exit, index] = normalised_entropy(reading.logits(answer[reading.outputs[0]].reshape(-1)))
+
+    map_in_threads(answer_example, range(len(examples.labels)))
+    right = (scores >= kind.right_from).astype(np.uint8)
+    return Evaluation(ExitResults(correct=right, entropies=entropies), tuple(scores.mean(axis=1).tolist()))
+
+
+NUM_DECODED, DECODE_REPEATS = 40, 5
+"""Number of pictures whose decoding is timed, and of measurements of each."""
+MAX_PARAMETERS = 16
+"""Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
+MAX_EARLY_EXIT_LOSS = 0.005
+"""Largest loss of validation accuracy through early exits."""
+
+
+def measure(directory: Path, examples: dict[str, Examples]) -> None:
+    """Add measured times, accuracies and exit thresholds to the directory's manifest, and save the examples."""
+    engine = Engine(directory)
+    found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
+    save_examples(directory, examples, {split: {name: each.results for name, each in found.get(split, {}).items()} for split in examples})
+    references = measure_references(engine, examples[SPLITS[0]].inputs(0))
+    has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
+    variants = {}
+    for name, info in engine.manifest.variants.items():
+        measured = msgspec.structs.replace(
+            info,
+            parameters=_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
+            stage_reference_s=references[name][0],
+            head_reference_s=references[name][1],
+            accuracy={split: tuple(each[name].results.correct.mean(axis=1).tolist()) for split, each in found.items()},
+            mean_score={split: each[name].mean_scores for split, each in found.items()},
+        )
+        variants[name] = _calibrated(measured, engine.manifest.exit_ends, found[SPLITS[0]][name].results) if has_entropies else measured
+    pictures = _timed_decoding(engine.manifest, examples[SPLITS[0]])
+    write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
+
+
+def _parameters(engine: Engine, variant: str, tensors: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
+    """`VariantInfo.parameters` of a user's network: small tensors without a batch axis, or of integers.  Texts become empty ones."""
+    manifest = engine.manifest
+    found: dict[str, tuple[int | float, ...]] = {}
+    for cut in range(manifest.num_stages if manifest.own_inputs else 0):
+        for index, tensor in enumerate(tensors):
+            is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
+            if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
+                found[f"0/{index}"] = (0,)
+            elif is_setting and 0 < tensor.size <= MAX_PARAMETERS and tensor.dtype != bool and np.isfinite(tensor).all():
+                found[f"{cut}/{index}"] = tuple(tensor.reshape(-1).tolist())
+        tensors = engine.run(variant, cut, cut + 1, None, tensors)
+    return found
+
+
+def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | None:
+    """The manifest's picture input with the time to decode a file: a line through the shortest times of some files.
+
+    Without files among the examples, it is measured on the same pictures as JPEG files.
+    """
+    if manifest.pictures is None:
+        return None
+    chosen = sample_indices(len(examples.labels))[:: max(1, len(examples.labels) // NUM_DECODED)]
+    if isinstance(examples.images, PictureFiles):
+        files = [examples.sent(index)[0] for index in chosen]
+    else:
+        files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
+    seconds = np.array([_decode_s(manifest, file) for file in files])
+    sizes = np.array([file.size for file in files], dtype=np.float64)
+    slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
+    fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
+    return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
+
+
+def _decode_s(manifest: Manifest, file: np.ndarray) -> float:
+    """The shortest of several durations."""
+    seconds = []
+    for _ in range(DECODE_REPEATS):
+        started_at_s = time.perf_counter()
+        manifest.decode(file)
+        seconds.append(time.perf_counter() - started_at_s)
+    return min(seconds)
+
+
+def _calibrated(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:
+    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither."""
+    if len(exit_ends) < 2:
+        return info
+    costs = info.exit_costs_s(exit_ends)
+    thresholds = calibrate_thresholds(results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS)
+    taken = take_exits(results.entropies, thresholds)
+    shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
+    return msgspec.structs.replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))
+
+
+def write_manifest(manifest: Manifest, directory: Path) -> None:
+    """Write a model directory's manifest atomically."""
+    write_atomically(directory / MANIFEST_NAME, msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n")

@@ -1,0 +1,87 @@
+"""The files of a variant in a model's folder: the segments of a graph with cuts, or a graph as a whole."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+import onnx
+from onnx import helper
+from safetensors.numpy import save as save_tensors
+
+from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, SegmentFile, VariantInfo, segment_key, store
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.batch_axis import for_batches
+from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph
+from drlctl.runtime.models.graph.weights import detach_weights, detached_names
+
+Specs = tuple[TensorSpec, ...]
+
+
+class Written(NamedTuple):
+    """A variant whose times and accuracies are not yet measured."""
+
+    info: VariantInfo
+    exit_ends: tuple[int, ...]
+    unbatched: str
+    """Why the whole network cannot compute several requests at once; empty if it can."""
+
+
+def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str) -> Written:
+    """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request."""
+    shutil.rmtree(directory / name, ignore_errors=True)
+    thin, arrays = detach_weights(graph)
+    segments, reasons = {}, {}
+    for start, stop, exit in thin.segments():
+        key = segment_key(start, stop, exit)
+        segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), thin.ranks, arrays)
+        segments[key] = _write(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
+    info = VariantInfo(
+        cuts=(inputs, *(graph.specs(cut) for cut in range(1, graph.num_stages + 1))),
+        varying=thin.is_varying,
+        segments=segments,
+        weights=store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays)) if arrays else None,
+        outputs=graph.output_specs(),
+        stage_reference_s=(0.0,) * graph.num_stages,
+        head_reference_s=(0.0,) * len(graph.exit_ends),
+        accuracy={},
+        size_bytes=graph.size_bytes,
+    )
+    return Written(info, graph.exit_ends, reasons[segment_key(0, graph.num_stages, len(graph.exit_ends) - 1)])
+
+
+def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> Written:
+    """Write a model as it is, as one stage whose head passes its outputs on.  `inputs`, `outputs`: those of a typical request."""
+    shutil.rmtree(directory / name, ignore_errors=True)
+    whole = _write(model, directory, f"{name}/whole.onnx", any_batch=False)
+    head = _write(_passing(outputs), directory, f"{name}/head.onnx", any_batch=False)
+    info = VariantInfo(
+        cuts=(inputs, outputs),
+        varying=True,
+        segments={segment_key(0, 1, None): whole, segment_key(0, 1, 0): whole, segment_key(1, 1, 0): head},
+        outputs=(outputs,),
+        stage_reference_s=(0.0,),
+        head_reference_s=(0.0,),
+        accuracy={},
+        size_bytes=whole.num_bytes,
+    )
+    return Written(info, (1,), "")
+
+
+def _write(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
+    stored = store(directory, path, segment.SerializeToString(deterministic=True))
+    return SegmentFile(**msgspec.structs.asdict(stored), weights=detached_names(segment), any_batch=any_batch)
+
+
+def _passing(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
+    """A model that returns its inputs, which have these types and any shapes."""
+    types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
+    inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))
+    nodes = [helper.make_node("Identity", [one.name], [other.name]) for one, other in zip(inputs, outputs, strict=True)]
+    return helper.make_model(
+        helper.make_graph(nodes, "head", inputs, outputs), opset_imports=[helper.make_opsetid("", 13)], ir_version=IR_VERSION
+    )

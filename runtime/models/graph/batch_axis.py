@@ -1,0 +1,199 @@
+"""Variable batch sizes for segments that were exported with a batch of one.
+
+The first dimension of each input becomes a symbol, and shape inference finds the other shapes.  Only the target shapes of Reshape nodes are
+constants that contain the batch size.  There 1 is replaced by 0, which copies the dimension from the input.
+
+Two checks show that the segment still computes each row separately: the symbol must reach every output, and random rows must have the same
+results alone and in a batch.  A segment whose shapes are variable already needs only the second check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import onnx
+import onnxruntime as ort
+from onnx import numpy_helper
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.sessions import sample
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.staged_graph import check_well_formed, has_fixed_shape
+from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, trial_session
+
+BATCH = "batch"
+"""Name of the variable dimension."""
+
+ANY_INTEGER, ANY_INDEX = (-128, 255), (0, 1)
+"""Ranges of random integers: for quantised values and pictures, and for indices into tables of unknown size."""
+_ACROSS_ROWS = frozenset({
+    "Compress", "DynamicQuantizeLinear", "DynamicQuantizeLSTM", "DynamicQuantizeMatMul",
+    "If", "Loop", "NonMaxSuppression", "NonZero", "Scan", "Unique",
+})  # fmt: skip
+"""Operators whose branch, scale or number of results depends on all rows."""
+
+
+def for_batches(
+    segment: onnx.ModelProto, typical: Sequence[TensorSpec], ranks: Mapping[str, int], weights: Weights = NO_WEIGHTS
+) -> tuple[onnx.ModelProto, str]:
+    """The segment for batches of any size and "", or the segment as it is and the reason why nodes must run its rows one at a time.
+
+    `typical`: the inputs of one request.  `ranks`: name of a tensor -> its number of axes.
+    """
+    try:
+        _check_operators(segment.graph, ranks)
+        if any(spec.shape[:1] != (1,) for spec in typical):
+            raise InvalidConfig("an input has no batch axis")
+        opened = open_batch_axis(segment) if all(map(has_fixed_shape, segment.graph.input)) else segment
+        check_batch_axis(segment, opened, typical, weights=weights)
+    except InvalidConfig as exc:
+        return segment, str(exc)
+    return opened, ""
+
+
+def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
+    """Raise InvalidConfig for operators through which one row can change the answer of another, even if random rows do not show it."""
+    constants = {tensor.name: tensor for tensor in graph.initializer}
+    for node in graph.node:
+        if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants, ranks)):
+            raise InvalidConfig(f"its operator {node.op_type} looks at all rows of a batch at once")
+
+
+def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto], ranks: Mapping[str, int]) -> bool:
+    """Also True without axes, which means all, and for axes that are not known."""
+    axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
+    if len(node.input) > 1 and node.input[1] in constants:
+        axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()
+    return not axes or 0 in axes or -ranks.get(node.input[0], 1) >= min(axes)
+
+
+def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
+    """A copy of a segment in which each input and output [1, ...] becomes [batch, ...].
+
+    Raises InvalidConfig if an input or output has no leading dimension of 1, or if a constant in the graph fixes the batch size.
+    """
+    model = onnx.ModelProto()
+    model.CopyFrom(segment)
+    del model.graph.value_info[:]  # these shapes have a batch of one; they are inferred anew below
+    expected = [_open(value) for value in (*model.graph.input, *model.graph.output)][len(model.graph.input) :]
+    _keep_first_axis(model)
+    for value in model.graph.output:
+        value.type.tensor_type.ClearField("shape")  # so that the inference does not use the expected shapes
+    try:
+        inferred = onnx.shape_inference.infer_shapes(model, strict_mode=True, data_prop=True)
+    except onnx.shape_inference.InferenceError as exc:
+        raise InvalidConfig(f"the batch axis cannot be opened: {exc}") from exc
+    for value, found, shape in zip(model.graph.output, inferred.graph.output, expected, strict=True):
+        if _shape(found) != shape:
+            raise InvalidConfig(f"output {value.name!r} must have shape {shape} for a batch, got {_shape(found)}")
+        value.CopyFrom(found)
+    check_well_formed(model)
+    return model
+
+
+def check_batch_axis(
+    single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], num_rows: int = 3, weights: Weights = NO_WEIGHTS
+) -> None:
+    """Compare the results of random rows alone and in a batch.  Raises InvalidConfig if they differ, or if the segment does not run.
+
+    Floats may differ by 1e-4 of the largest value, and quantised values by one step, because kernels for batches add in another order.
+    """
+    session = trial_session(single, weights)
+    rows, alone = _runnable(typical, session, num_rows)
+    try:
+        together = _run(
+            session if batched is single else trial_session(batched, weights),
+            [np.concatenate(column) for column in zip(*rows, strict=True)],
+        )
+    except Exception as exc:  # ONNX Runtime's exceptions have no common base
+        raise InvalidConfig(f"a batch of {num_rows} does not run: {exc}") from exc
+    for value, found, *expected in zip(batched.graph.output, together, *alone, strict=True):
+        if any(row.shape != (1, *found.shape[1:]) for row in expected):
+            raise InvalidConfig(f"output {value.name!r} has no batch axis")
+        wanted = np.concatenate(expected).astype(np.float64)
+        step = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
+        tolerance = 1e-4 * float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0)) if found.dtype.kind == "f" else step
+        if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
+            raise InvalidConfig(
+                f"output {value.name!r} differs between single rows and a batch of {num_rows}, so the model mixes its batch"
+            )
+
+
+Rows = list[list[np.ndarray]]
+
+
+def _runnable(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int) -> tuple[Rows, Rows]:
+    """Random rows that the model accepts, and its results.  Integers may be indices of a small table, so 0 and 1 are tried too."""
+    try:
+        return _run_rows(specs, session, num_rows, ANY_INTEGER)
+    except InvalidConfig:
+        return _run_rows(specs, session, num_rows, ANY_INDEX)
+
+
+def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int, limits: tuple[int, int]) -> tuple[Rows, Rows]:
+    rng = np.random.default_rng(0)
+    rows = [[_sample(spec, rng, *limits) for spec in specs] for _ in range(num_rows)]
+    try:
+        return rows, [_run(session, row) for row in rows]
+    except Exception as exc:  # ONNX Runtime's exceptions have no common base
+        raise InvalidConfig(f"random rows do not run: {exc}") from exc
+
+
+def _open(value: onnx.ValueInfoProto) -> list[int | str]:
+    """Make the first dimension variable, and return the new shape."""
+    shape = _shape(value)
+    if not shape or shape[0] != 1:
+        raise InvalidConfig(f"tensor {value.name!r} must have a leading batch axis of one, got shape {shape}")
+    value.type.tensor_type.shape.dim[0].dim_param = BATCH
+    return _shape(value)
+
+
+def _shape(value: onnx.ValueInfoProto) -> list[int | str]:
+    return [extent.dim_param or extent.dim_value for extent in value.type.tensor_type.shape.dim]
+
+
+def _keep_first_axis(model: onnx.ModelProto) -> None:
+    """Replace the constant target shapes [1, ...] of Reshape nodes by [0, ...].
+
+    Shapes that are no longer used are removed, because ONNX Runtime warns of them whenever the segment is loaded.
+    """
+    graph, replaced = model.graph, set[str]()
+    weights = {weight.name: weight for weight in graph.initializer}
+    for node in graph.node:
+        if node.op_type != "Reshape" or node.input[0] in weights or node.input[1] not in weights:
+            continue
+        target = numpy_helper.to_array(weights[node.input[1]]).copy()
+        literal = [attribute for attribute in node.attribute if attribute.name == "allowzero" and attribute.i]
+        if not target.size or target[0] != 1 or (literal and not target.all()):
+            continue
+        for attribute in literal:
+            attribute.i = 0  # allowzero gives zeros another meaning; the old shape had none
+        target[0] = 0
+        name = f"{node.output[0]}_shape"
+        graph.initializer.append(numpy_helper.from_array(target, name))
+        replaced.add(node.input[1])
+        node.input[1] = name
+    for name in replaced - _names_read(graph):
+        graph.initializer.remove(weights[name])
+
+
+def _names_read(graph: onnx.GraphProto) -> set[str]:
+    """Names of the tensors that the graph, or a graph inside its nodes, uses or returns."""
+    inner = [attribute.g for node in graph.node for attribute in node.attribute if attribute.HasField("g")]
+    own = {name for node in graph.node for name in node.input} | {value.name for value in graph.output}
+    return own.union(*map(_names_read, inner))
+
+
+def _sample(spec: TensorSpec, rng: np.random.Generator, lowest: int, highest: int) -> np.ndarray:
+    dtype = np.dtype(spec.dtype)
+    if dtype.kind not in "iu":
+        return sample(spec, rng)
+    info = np.iinfo(dtype)
+    return rng.integers(max(info.min, lowest), min(info.max, highest), size=spec.shape, endpoint=True).astype(dtype)
+
+
+def _run(session: ort.InferenceSession, tensors: list[np.ndarray]) -> list[np.ndarray]:
+    names = [value.name for value in session.get_inputs()]
+    outputs: list[np.ndarray] = session.run(None, dict(zip(names, tensors, strict=True)))
+    return outputs

@@ -1,0 +1,232 @@
+"""Possible cuts of a graph, and the choice of a few good ones.
+
+Every position of the backbone is a possible cut.  Its tensors are those computed before and needed after it.  The choice has two steps:
+
+    1. Drop a cut if another one has no more bytes and about the same FLOPs before it.
+    2. Starting with the cuts at the exits, add a cut in the widest gap in FLOPs until there are enough stages.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from itertools import pairwise
+
+import msgspec
+import numpy as np
+import onnx
+
+from drlctl.runtime.artifacts.manifest import payload_bytes
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.backbone import find_backbone
+from drlctl.runtime.models.graph.masks import unbounded_tensors
+from drlctl.runtime.models.graph.staged_graph import tensor_spec
+from drlctl.runtime.models.graph.trial import observe
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, MAX_TENSORS
+
+# ----------------------------------------------------------------
+# FLOPs of an ONNX node, estimated from shapes because no times are measured before the cuts are chosen.
+
+Shapes = Mapping[str, tuple[int, ...]]
+
+_FREE = frozenset((
+    "Cast", "Concat", "Constant", "Dropout", "Expand", "Flatten", "Gather", "Identity",
+    "Pad", "Reshape", "Slice", "Split", "Squeeze", "Tile", "Transpose", "Unsqueeze",
+))  # fmt: skip
+"""Operators that only move data."""
+
+
+def node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
+    """FLOPs of one node, 2 per multiply-accumulate; 0 if shapes are unknown.
+
+    For operators other than convolutions, matrix products and recurrent layers, it is the number of elements in the largest tensor.
+    Source: Molchanov et al., "Pruning Convolutional Neural Networks for Resource Efficient Inference", ICLR 2017, appendix A.1.
+    """
+    if node.op_type in _FREE:
+        return 0
+    ins = [shapes.get(name, ()) for name in node.input]
+    outs = [shapes.get(name, ()) for name in node.output]
+    match node.op_type:
+        case "Conv" | "ConvInteger" | "FusedConv":
+            return 2 * math.prod(outs[0]) * math.prod(ins[1][1:])
+        case "QLinearConv":
+            return 2 * math.prod(outs[0]) * math.prod(ins[3][1:])
+        case "ConvTranspose":
+            return 2 * math.prod(ins[0]) * math.prod(ins[1][1:])
+        case "Gemm" | "MatMul" | "MatMulInteger" | "QLinearMatMul" | "FusedGemm" | "FusedMatMul" | "QGemm" | "MatMulNBits":
+            return 2 * math.prod(outs[0]) * _inner_extent(node, ins)
+        case "LSTM" | "GRU" | "RNN":
+            return 2 * math.prod(ins[0][:2]) * (math.prod(ins[1]) + math.prod(ins[2]))
+        case _:
+            return max((math.prod(shape) for shape in (*ins, *outs) if shape), default=0)
+
+
+def _inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
+    """The dimension over which a matrix product sums."""
+    transposed = any(attribute.name == "transA" and attribute.i for attribute in node.attribute)
+    return ins[0][0 if transposed else -1] if ins[0] else 0
+
+
+MAX_STAGES = 8
+MAX_CUT_TENSORS = 16
+"""Places with more tensors, such as those inside dense blocks, are not cut."""
+SAME_WORK_FRACTION = 0.02
+"""Cuts are alternatives if the FLOPs before them differ by at most this share of the backbone's."""
+MIDDLE_FRACTION = 0.25
+"""A gap is split at the smallest cut that leaves at least this share of it on both sides."""
+
+
+class Candidate(msgspec.Struct, frozen=True, kw_only=True):
+    """A possible cut of the backbone."""
+
+    position: int
+    """Number of backbone nodes before it."""
+    tensors: tuple[str, ...]
+    specs: tuple[TensorSpec, ...]
+    """Shape and dtype of each."""
+    num_bytes: int
+    """Sum of the tensors' sizes."""
+    flops: int
+    """Estimated FLOPs of the backbone before it."""
+    exits: tuple[int, ...] = ()
+    """Exits that branch off here."""
+
+
+def find_cuts(graph: onnx.GraphProto) -> tuple[Candidate, ...]:
+    """All possible cuts whose tensors can be sent, from the input to the last exit's head.
+
+    `graph`: has inferred shapes, and its outputs are the exits' logits, shallowest first.  Raises InvalidModel if exits do not branch off
+    at rising depths, if the tensors at an exit cannot be sent, or if there is no cut.
+    """
+    backbone = find_backbone(graph)
+    values = {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
+    shapes = {name: _shape(value) for name, value in values.items()} | {weight.name: tuple(weight.dims) for weight in graph.initializer}
+    exits = {at: exit for exit, at in enumerate(backbone.branches)}
+    fused = _inside_quantised_layers(graph, backbone.nodes)
+    found, flops = [], 0
+    for position in range(backbone.end + 1):
+        tensors = backbone.alive(position) if position else tuple(value.name for value in graph.input)
+        required = position == 0 or position in exits
+        specs = _specs(tensors, values, required=required)
+        if specs is not None and (required or (len(specs) <= MAX_CUT_TENSORS and fused.isdisjoint(tensors))):
+            leaving = (exits[position],) if position in exits else ()
+            size = payload_bytes(specs)
+            found.append(Candidate(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
+        flops += node_flops(backbone.nodes[position], shapes)
+    if found[-1].exits or not found[-1].position:
+        raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
+    return (*found[:-1], msgspec.structs.replace(found[-1], exits=(len(exits),)))
+
+
+def _inside_quantised_layers(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
+    """Float tensors that ONNX Runtime never computes, because it fuses dequantisation, layer and quantisation."""
+    readers = Counter(name for node in graph.node for name in node.input)
+    computed = {name for node in nodes for name in node.output}
+    results = {node.input[0] for node in nodes if node.op_type == "QuantizeLinear" and readers[node.input[0]] == 1}
+    return (results & computed) | {node.output[0] for node in nodes if node.op_type == "DequantizeLinear"}
+
+
+def choose_cuts(candidates: Sequence[Candidate], max_stages: int = MAX_STAGES, required: Collection[int] = ()) -> tuple[Candidate, ...]:
+    """Choose at most `max_stages` + 1 candidates with small tensors and similar FLOPs between them, in their order.
+
+    The first candidate, those at exits, and the positions in `required` are always chosen.  Raises InvalidModel if these are too many.
+    """
+    wanted = {candidates[0].position, candidates[-1].position, *required}
+    fixed = [candidate for candidate in candidates if candidate.exits or candidate.position in wanted]
+    if len(fixed) - 1 > max_stages:
+        raise InvalidModel(f"the cuts at the exits make {len(fixed) - 1} stages, at most {max_stages} are allowed; increase max_stages")
+    good = _not_dominated(candidates, fixed)
+    chosen = fixed
+    while len(chosen) - 1 < max_stages and (best := _fill_widest_gap(chosen, good)) is not None:
+        chosen = sorted([*chosen, best], key=lambda candidate: candidate.position)
+    return tuple(chosen)
+
+
+def _not_dominated(candidates: Sequence[Candidate], fixed: Sequence[Candidate]) -> list[Candidate]:
+    """The candidates for which no other one has at most as many bytes and about the same FLOPs.
+
+    Among equals the last one is kept.  It is after the activation, which ONNX Runtime fuses with the operator before it.
+    """
+    near = SAME_WORK_FRACTION * candidates[-1].flops
+    kept = list(fixed)
+    for candidate in sorted(candidates, key=lambda each: (each.num_bytes, -each.position)):
+        if all(other.num_bytes > candidate.num_bytes or abs(other.flops - candidate.flops) > near for other in kept):
+            kept.append(candidate)
+    return kept
+
+
+def _fill_widest_gap(chosen: Sequence[Candidate], good: Sequence[Candidate]) -> Candidate | None:
+    """The best cut in the widest gap in FLOPs that has a candidate."""
+    for before, after in sorted(pairwise(chosen), key=lambda gap: gap[0].flops - gap[1].flops):
+        inside = [candidate for candidate in good if before.position < candidate.position < after.position]
+        if not inside:
+            continue
+        margin = MIDDLE_FRACTION * (after.flops - before.flops)
+        central = [each for each in inside if before.flops + margin <= each.flops <= after.flops - margin]
+        if central:
+            return min(central, key=lambda each: (each.num_bytes, -each.position))
+        middle = (before.flops + after.flops) / 2
+        return min(inside, key=lambda each: (abs(each.flops - middle), each.num_bytes, -each.position))
+    return None
+
+
+def _shape(value: onnx.ValueInfoProto) -> tuple[int, ...]:
+    return tuple(extent.dim_value for extent in value.type.tensor_type.shape.dim)
+
+
+def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, required: bool) -> tuple[TensorSpec, ...] | None:
+    """Shapes and dtypes of tensors.  If they cannot be sent, it returns None, or raises InvalidModel if they are `required`."""
+    try:
+        specs = tuple(tensor_spec(values.get(name), name) for name in names)
+        if len(specs) > MAX_TENSORS:
+            raise InvalidModel(
+                f"{len(specs)} tensors must be sent at the input or where an exit branches off, but a message can have at most"
+                f" {MAX_TENSORS}; concatenate them, or let the exit branch off elsewhere"
+            )
+        if payload_bytes(specs) > MAX_TENSOR_BYTES:
+            raise InvalidModel(
+                f"{', '.join(names)} must be sent and have {payload_bytes(specs)} bytes, but a message can have at most"
+                f" {MAX_TENSOR_BYTES}; use a smaller input, or let the exit branch off elsewhere"
+            )
+        return specs
+    except InvalidModel:
+        if required:
+            raise
+        return None
+
+
+# ----------------------------------------------------------------
+# Cuts with finite tensors.  Nodes refuse NaN and infinity, which some networks have between layers, such as in attention masks.
+#
+# An example shows them only if it has padding.  So constants such as minus infinity are also followed through the graph, up to the softmax.
+
+
+def finite_cuts(model: onnx.ModelProto, candidates: Sequence[Candidate], examples: Sequence[np.ndarray]) -> tuple[Candidate, ...]:
+    """The candidates whose tensors are finite for every input.  `examples`: one array for each input of the model, with inferred shapes.
+
+    Raises InvalidModel if the graph does not run, or if tensors at the input or at an exit are not finite for the examples.
+    """
+    names = sorted({name for candidate in candidates for name in candidate.tensors})
+    infinite = _infinite(model, names, examples)
+    required = [candidate for candidate in candidates if candidate.exits or not candidate.position]
+    lost = [candidate.position for candidate in required if not infinite.isdisjoint(candidate.tensors)]
+    if lost:
+        raise InvalidModel(
+            f"an example has NaN or infinity after {lost} operations, where an exit branches off or the last layer begins, but tensors at"
+            " these cuts must be finite; let the exit branch off elsewhere"
+        )
+    infinite |= unbounded_tensors(model.graph)
+    return tuple(candidate for candidate in candidates if candidate in required or infinite.isdisjoint(candidate.tensors))
+
+
+def _infinite(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[np.ndarray]) -> set[str]:
+    """The named tensors that have NaN or infinity for the examples."""
+    found = set()
+    try:
+        for values in observe(model, names, [examples]):
+            found |= {name for name, value in values.items() if value.dtype.kind == "f" and not np.isfinite(value).all()}
+    except Exception as exc:  # ONNX Runtime's exceptions have no common base
+        raise InvalidModel(f"ONNX Runtime does not run the network on an example: {exc}") from exc
+    return found

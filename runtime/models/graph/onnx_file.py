@@ -1,0 +1,273 @@
+"""A user's ONNX file: reading it, what it declares, and its preparation for cuts.
+
+The preparation fixes no shape in the operators, so the graph still takes every input that the file takes.  It only notes the shapes
+of a typical request, by which cuts are chosen.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import tempfile
+from collections.abc import Iterator, Sequence
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+import numpy as np
+import onnx
+import onnxruntime as ort
+from onnx import TensorProto, external_data_helper, helper, version_converter
+
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.messages import DType
+from drlctl.runtime.models.graph.cut_points import node_flops
+from drlctl.runtime.models.graph.staged_graph import read_by
+from drlctl.runtime.models.graph.trial import FATAL, trial_session
+
+MIN_OPSET = 13
+"""Older graphs are converted.  Since opset 13, quantised weights can have a scale for each channel."""
+MIN_IR_VERSION = 7
+"""ONNX IR version for MIN_OPSET.  Older ones list all weights as inputs."""
+MAX_BYTES = 2**31 - 1
+"""Limit of protobuf."""
+_NOT_TWICE = ["MatMulAddFusion"]
+"""Optimisations of ONNX Runtime that fail on a graph with their results, because they would add tensors with the same names."""
+_WEIGHTS = (TensorProto.FLOAT, TensorProto.FLOAT16, TensorProto.DOUBLE, TensorProto.INT8, TensorProto.UINT8)
+_KEEPS_VALUES = frozenset({"Cast", "DequantizeLinear", "Flatten", "Identity", "QuantizeLinear", "Reshape", "Squeeze", "Unsqueeze"})
+"""Operators that change only the shape or the precision of their input."""
+
+
+def read_graph(path: Path) -> onnx.ModelProto:
+    """Read an ONNX file, with its external weights inside.  Raises InvalidModel unless ONNX Runtime loads it too."""
+    if path.suffix == ".ort":
+        raise InvalidModel(f"{path} has ONNX Runtime's own format, which drlctl cannot read; give the ONNX file from which it was made")
+    try:
+        model = onnx.load(path, format="protobuf", load_external_data=False)
+        outside = [tensor for tensor in _tensors(model.graph) if external_data_helper.uses_external_data(tensor)]
+        for tensor in outside:
+            _read_external(tensor, path)
+        if model.ByteSize() > MAX_BYTES:
+            raise ValueError(f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed")
+        trial_session(model, optimised=False)
+    except Exception as exc:  # exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base
+        raise InvalidModel(f"{path} is not an ONNX model that ONNX Runtime can load: {exc}") from exc
+    outputs = {value.name: value for value in model.graph.output}  # one that is listed twice is sent once
+    del model.graph.output[:]
+    model.graph.output.extend(outputs.values())
+    return model
+
+
+def _tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
+    """The weights and constants of a graph, and of the graphs in its operators."""
+    yield from graph.initializer
+    for attribute in (attribute for node in graph.node for attribute in node.attribute):
+        if attribute.HasField("t"):
+            yield attribute.t
+        if attribute.HasField("g"):
+            yield from _tensors(attribute.g)
+
+
+def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
+    """Move a tensor's values into it.  Its file must be in the model's folder or, as in the hub's cache, in that of the link's target."""
+    place = external_data_helper.ExternalDataInfo(tensor)
+    path = (model_path.parent / place.location).resolve()
+    if not any(path.is_relative_to(folder) for folder in (model_path.parent.resolve(), model_path.resolve().parent)):
+        raise ValueError(f"its weights {place.location!r} are not inside its folder; copy them there")
+    with path.open("rb") as file:
+        file.seek(place.offset or 0)
+        tensor.raw_data = file.read(min(place.length or MAX_BYTES, path.stat().st_size))
+    tensor.data_location = TensorProto.DEFAULT
+    del tensor.external_data[:]
+
+
+# ----------------------------------------------------------------
+# What a file declares
+
+
+def inputs_of(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
+    """The graph's inputs, without the weights that older files list among them.  Raises InvalidModel if there is none."""
+    weights = {tensor.name for tensor in (*model.graph.initializer, *(sparse.values for sparse in model.graph.sparse_initializer))}
+    inputs = [value for value in model.graph.input if value.name not in weights]
+    if not inputs:
+        raise InvalidModel("an ONNX model must have an input, got none")
+    return inputs
+
+
+def tensor_type(value: onnx.ValueInfoProto) -> TensorType:
+    """The declared type of an input or output.  Negative lengths are variable.  Raises InvalidModel if messages cannot carry it."""
+    kind = value.type.tensor_type
+    dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name if kind.elem_type else None
+    if dtype not in (*get_args(DType), "object"):
+        got = dtype or str(value.type.WhichOneof("value")).removesuffix("_type")
+        raise InvalidModel(
+            f"{value.name!r} has the type {got}, but inputs and outputs must be tensors of text, {', '.join(get_args(DType))}"
+        )
+    shape = [extent.dim_value if extent.HasField("dim_value") and extent.dim_value >= 0 else None for extent in kind.shape.dim]
+    fields = {"name": value.name, "dtype": TEXT if dtype == "object" else dtype, "shape": shape if kind.HasField("shape") else None}
+    return msgspec.convert(fields, TensorType)
+
+
+def last_operators(model: onnx.ModelProto) -> dict[str, str]:
+    """Name of an output -> the last operator that changes its values."""
+    producers = {name: node for node in model.graph.node for name in node.output}
+    found = {}
+    for value in model.graph.output:
+        node = producers.get(value.name)
+        while node is not None and node.op_type in _KEEPS_VALUES:
+            node = producers.get(node.input[0])
+        if node is not None:
+            found[value.name] = node.op_type
+    return found
+
+
+def class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
+    """The names of the classes in a classical model, as converters of scikit-learn and XGBoost write them.  Empty for other models."""
+    for node in reversed(model.graph.node):
+        for attribute in node.attribute:
+            if node.domain == "ai.onnx.ml" and attribute.name.startswith("classlabels_") and (attribute.strings or attribute.ints):
+                return tuple(name.decode(errors="replace") for name in attribute.strings) or tuple(map(str, attribute.ints))
+    return ()
+
+
+def precision(model: onnx.ModelProto) -> str:
+    """How a file stores its weights: "quantised", "float16", or "" for full precision."""
+    if any(part in node.op_type for node in model.graph.node for part in ("uantizeLinear", "QLinear", "Integer", "NBits")):
+        return "quantised"
+    return "float16" if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _tensors(model.graph)) else ""
+
+
+def graph_size(model: onnx.ModelProto) -> tuple[int, int]:
+    """Number of parameters, and FLOPs for one input.  Operators count only if the model has their shapes."""
+    graph = model.graph
+    values = (*graph.value_info, *graph.output, *graph.input)
+    shapes = {value.name: tuple(max(0, extent.dim_value) for extent in value.type.tensor_type.shape.dim) for value in values}
+    shapes |= {tensor.name: tuple(tensor.dims) for tensor in graph.initializer}
+    num_parameters = sum(math.prod(tensor.dims) for tensor in _tensors(graph) if tensor.data_type in _WEIGHTS)
+    return num_parameters, sum(node_flops(node, shapes) for node in graph.node)
+
+
+# ----------------------------------------------------------------
+# Changes
+
+
+def without_maps(model: onnx.ModelProto) -> onnx.ModelProto:
+    """The model, or a copy that returns a tensor [N, C] in place of each list of N maps from class to score, which a ZipMap makes."""
+    zipped = {node.output[0] for node in model.graph.node if node.op_type == "ZipMap"}
+    if zipped.isdisjoint(value.name for value in model.graph.output):
+        return model
+    model = _copy(model)
+    for node in model.graph.node:
+        if node.op_type == "ZipMap":
+            node.CopyFrom(helper.make_node("Identity", node.input, node.output))
+    for value in model.graph.output:
+        if value.name in zipped:
+            value.CopyFrom(helper.make_tensor_value_info(value.name, TensorProto.FLOAT, [None, None]))
+    if all(each.domain not in {"", "ai.onnx"} for each in model.opset_import):
+        model.opset_import.add(domain="", version=MIN_OPSET)
+    del model.graph.value_info[:]
+    return model
+
+
+def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
+    """A copy with at least MIN_OPSET if it can be converted, with constants computed, and with normalisations folded into layers.
+
+    Quantised and float16 files are not folded, because ONNX Runtime would rewrite them for this processor.
+    Raises the errors of ONNX Runtime.
+    """
+    model = _copy(model)
+    own = inputs_of(model)
+    del model.graph.value_info[:], model.graph.input[:]
+    model.graph.input.extend(own)  # weights that are also inputs could be replaced, so nothing that depends on them would be folded
+    model.ir_version = max(model.ir_version, MIN_IR_VERSION)
+    for extent in (extent for value in model.graph.input for extent in value.type.tensor_type.shape.dim if extent.dim_value < 0):
+        extent.Clear()
+    for value in model.graph.output:
+        value.type.tensor_type.ClearField("shape")
+    _sort(model.graph)
+    model = _modern(model)
+    if not precision(model):
+        model = _folded(model)
+    for number, node in enumerate(model.graph.node):
+        node.name = f"{node.op_type}_{number}"  # names may be missing, and the quantiser needs them
+    return model
+
+
+def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.ModelProto:
+    """A copy that notes the type and shape which each tensor has for an example.  Raises the errors of ONNX Runtime.
+
+    A run shows them also where ONNX cannot infer them: for operators of other domains, and for shapes that depend on values.
+    """
+    model = _copy(model)
+    del model.graph.value_info[:]
+    feed = {value.name: tensor for value, tensor in zip(model.graph.input, example, strict=True)}
+    types = _element_types(model) | {value.name: value.type.tensor_type.elem_type for value in model.graph.input}
+    probe = _copy(model)
+    del probe.graph.output[:]
+    probe.graph.node.extend(helper.make_node("Shape", [name], [f"drlctl_shape_{number}"]) for number, name in enumerate(types))
+    probe.graph.output.extend(onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types)))
+    shapes = trial_session(probe, optimised=False).run(None, feed)
+    values = {name: helper.make_tensor_value_info(name, types[name], shape.tolist()) for name, shape in zip(types, shapes, strict=True)}
+    for value in (*model.graph.input, *model.graph.output):
+        value.CopyFrom(values.pop(value.name, value))
+    model.graph.value_info.extend(values.values())
+    return model
+
+
+def _element_types(model: onnx.ModelProto) -> dict[str, int]:
+    """Name -> ONNX's element type, of each tensor that an operator computes."""
+    probe = _copy(model)
+    del probe.graph.output[:]
+    probe.graph.output.extend(onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name)
+    outputs = trial_session(probe, optimised=False).get_outputs()
+    names = {value.name: value.type.removeprefix("tensor(").removesuffix(")") for value in outputs if value.type.startswith("tensor(")}
+    return {name: TensorProto.DataType.Value(kind.upper()) for name, kind in names.items()}
+
+
+def _copy(model: onnx.ModelProto) -> onnx.ModelProto:
+    copy = onnx.ModelProto()
+    copy.CopyFrom(model)
+    return copy
+
+
+def _sort(graph: onnx.GraphProto) -> None:
+    """Put each operator behind those whose results it reads, and keep the order otherwise.  ONNX Runtime accepts any order."""
+    producers = {name: index for index, node in enumerate(graph.node) for name in node.output if name}
+    sorter = TopologicalSorter(
+        {index: {producers[name] for name in read_by(node) if name in producers} for index, node in enumerate(graph.node)}
+    )
+    sorter.prepare()
+    ready: list[int] = []
+    nodes = []
+    while sorter.is_active():
+        for index in sorter.get_ready():
+            heapq.heappush(ready, index)
+        first = heapq.heappop(ready)
+        nodes.append(graph.node[first])
+        sorter.done(first)
+    del graph.node[:]
+    graph.node.extend(nodes)
+
+
+def _modern(model: onnx.ModelProto) -> onnx.ModelProto:
+    """The model with at least MIN_OPSET, or as it is if it cannot be converted.  It can then still be cut."""
+    version = next((each.version for each in model.opset_import if each.domain in {"", "ai.onnx"}), MIN_OPSET)
+    if version >= MIN_OPSET:
+        return model
+    try:
+        return version_converter.convert_version(model, MIN_OPSET)
+    except Exception:  # noqa: BLE001  # the converter's exceptions have no common base
+        return model
+
+
+def _folded(model: onnx.ModelProto) -> onnx.ModelProto:
+    options = ort.SessionOptions()
+    options.log_severity_level = FATAL
+    options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_ENABLE_BASIC
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "folded.onnx"
+        options.optimized_model_filepath = str(path)
+        ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"], disabled_optimizers=_NOT_TWICE)
+        return onnx.load(path)

@@ -1,0 +1,82 @@
+"""Division of a graph into stages, at automatic cuts or after named submodules."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Sequence
+
+import numpy as np
+import onnx
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.backbone import exit_outputs, find_backbone
+from drlctl.runtime.models.graph.cut_points import MAX_STAGES, Candidate, choose_cuts, find_cuts, finite_cuts
+from drlctl.runtime.models.graph.staged_graph import StagedGraph
+
+SCOPES_KEY = "pkg.torch.onnx.name_scopes"
+"""Key of the metadata in which torch's exporter lists the submodules of a node, outermost first."""
+
+
+def stage(
+    model: onnx.ModelProto,
+    *,
+    after: Sequence[str] = (),
+    max_stages: int = MAX_STAGES,
+    examples: Sequence[np.ndarray] = (),
+    declared: Sequence[onnx.ValueInfoProto] = (),
+) -> StagedGraph:
+    """Cut a graph with inferred shapes after the submodules `after`, or automatically if there are none.
+
+    `examples`: an array for each input; places whose tensors may not be finite are not cut.  `declared`: as for `StagedGraph`.
+    Raises InvalidModel if the graph cannot be cut so.
+    """
+    return stage_at(model, find_stages(model, after, max_stages, examples)[1], declared)
+
+
+def find_stages(
+    model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
+) -> tuple[tuple[Candidate, ...], tuple[Candidate, ...]]:
+    """All possible cuts, and the chosen ones.  Arguments and errors as for `stage`."""
+    candidates = find_cuts(model.graph)
+    if examples:
+        candidates = finite_cuts(model, candidates, examples)
+    return candidates, cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
+
+
+def stage_at(model: onnx.ModelProto, cuts: Sequence[Candidate], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
+    """Cut a graph at `cuts`, beginning with the input.  The last exit's head is after the last cut."""
+    outputs = exit_outputs(model.graph)
+    ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {len(outputs) - 1: len(cuts) - 1}
+    missing = [exit for exit in range(len(outputs)) if exit not in ends]
+    if missing:
+        raise InvalidModel(f"there must be a cut at every exit, but none is at exits {missing}; cuts are {[cut.position for cut in cuts]}")
+    return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))], declared)
+
+
+def cuts_after(graph: onnx.GraphProto, candidates: Sequence[Candidate], names: Sequence[str]) -> tuple[Candidate, ...]:
+    """The input, and the cut after the last node of each named submodule, such as "features.3".
+
+    Raises InvalidModel for an unknown submodule, and for a place that cannot be cut.
+    """
+    scopes = [_scopes(node) for node in find_backbone(graph).nodes]
+    by_position = {candidate.position: candidate for candidate in candidates}
+    cuts = [candidates[0]]
+    for name in names:
+        inside = [index for index, scope in enumerate(scopes) if name in scope]
+        if not inside:
+            existing = sorted({each for scope in scopes for each in scope[1:-1]})
+            raise InvalidModel(f"the backbone has no submodule {name!r}; use some of {', '.join(existing)}")
+        cut = by_position.get(inside[-1] + 1)
+        if cut is None or cut.position <= cuts[-1].position:
+            raise InvalidModel(
+                f"cannot cut after {name!r}: it must be before the last layer and after the previous cut, and its output must be finite"
+            )
+        cuts.append(cut)
+    return tuple(cuts)
+
+
+def _scopes(node: onnx.NodeProto) -> list[str]:
+    """Names of the submodules that contain a node; the last entry is the call of the node itself."""
+    text = next((entry.value for entry in node.metadata_props if entry.key == SCOPES_KEY), "[]")
+    scopes: list[str] = ast.literal_eval(text)
+    return scopes

@@ -1,0 +1,67 @@
+"""The untouched model, which is the reference for all that nodes run: an ONNX file in ONNX Runtime, or a module in PyTorch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import onnx
+
+from drlctl.runtime.artifacts.tensor_types import to_message
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.trial import trial_session
+
+if TYPE_CHECKING:
+    from torch import nn
+
+Untouched = Callable[[Sequence[np.ndarray]], dict[str, np.ndarray]]
+"""The model's own inputs -> its outputs by name, as messages carry them.  Raises InvalidModel if the model fails."""
+
+
+def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
+    """An ONNX model with ONNX Runtime's default optimisations.  Raises InvalidModel if it does not load."""
+    try:
+        session = trial_session(model)
+    except Exception as exc:  # ONNX Runtime's exceptions have no common base
+        raise InvalidModel(f"ONNX Runtime cannot load the model: {exc}") from exc
+    inputs = [value.name for value in session.get_inputs()]
+    outputs = [value.name for value in session.get_outputs()]
+    classes = {node.output[0]: _keys(node) for node in model.graph.node if node.op_type == "ZipMap"}
+
+    def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
+        try:
+            feed = {name: tensor.copy() for name, tensor in zip(inputs, tensors, strict=True)}  # some operators change their inputs
+            found = dict(zip(outputs, session.run(outputs, feed), strict=True))
+        except Exception as exc:  # as above
+            shapes = ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in zip(inputs, tensors, strict=True))
+            raise InvalidModel(
+                f"ONNX Runtime does not run the model on {shapes}: {exc}; give real inputs with --example FILE.npz, in arrays whose"
+                " first axis counts the examples"
+            ) from exc
+        return {name: _table(value, classes[name]) if name in classes else to_message(value) for name, value in found.items()}
+
+    return run
+
+
+def in_pytorch(network: nn.Module) -> Untouched:
+    """A module, which is switched to evaluation mode."""
+    import torch
+
+    from drlctl.runtime.models.learn.export import check_outputs, name_tensors
+
+    def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
+        answer = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change
+        return {name: tensor.numpy(force=True) for name, tensor in name_tensors(answer).items()}
+
+    network.eval()
+    return run
+
+
+def _keys(zip_map: onnx.NodeProto) -> list[Any]:
+    return [key for attribute in zip_map.attribute for key in (*attribute.ints, *(name.decode() for name in attribute.strings))]
+
+
+def _table(maps: Sequence[dict[Any, float]], keys: Sequence[Any]) -> np.ndarray:
+    """The N maps of a ZipMap as float32 [N, C]."""
+    return np.array([[scores[key] for key in keys] for scores in maps], dtype=np.float32)

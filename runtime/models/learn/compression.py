@@ -1,0 +1,169 @@
+"""Forms of a trained network: smaller by lower resolution, pruning or distillation, robust against lossy codecs, or with a narrow layer.
+
+Input, number of exits and classes stay the same.  The original network is the teacher of a smaller one.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.learn.counting import count_flops
+from drlctl.runtime.models.learn.narrowing import add_narrow_layer
+from drlctl.runtime.models.learn.pruning import Importance, has_batch_norm, prune
+from drlctl.runtime.models.learn.train import Progress, Teacher, seeded, train_network
+from drlctl.runtime.models.networks.pixels import LowResolution
+from drlctl.runtime.pictures import is_picture
+from drlctl.runtime.transport.codecs.payload import pack, unpack
+
+if TYPE_CHECKING:
+    from drlctl.runtime.models.spec.zoo import FitSpec
+
+FINE_TUNING_SHARE = 0.6
+"""Epochs of fine-tuning, relative to the training."""
+FINE_TUNING_RATE = 0.5
+"""Peak learning rate of fine-tuning, relative to the training."""
+WIDTH_STEPS = 64
+
+
+class Trained(msgspec.Struct, frozen=True, kw_only=True):
+    """A trained network with its training data and settings."""
+
+    network: nn.Module
+    """uint8 [N, C, H, W] -> list of logits [N, num_classes]."""
+    factory: Callable[[float], nn.Module]
+    """Makes an untrained network with a relative width; 1.0 is the width of `network`."""
+    train: Examples
+    fit: FitSpec
+    exit_weights: tuple[float, ...] | None = None
+    flip: bool = False
+
+    @property
+    def example(self) -> torch.Tensor:
+        """One input."""
+        return torch.from_numpy(self.train.images[0])
+
+
+def dense(trained: Trained, progress: Progress | None = None) -> nn.Module:
+    """Return the network as it is."""
+    return trained.network
+
+
+def lowres(trained: Trained, progress: Progress | None = None, *, factor: int = 2) -> nn.Module:
+    """The network behind a layer that reduces the resolution by `factor`, fine-tuned.
+
+    Raises InvalidConfig for a network that accepts only one picture size.
+    """
+    network = LowResolution(copy.deepcopy(trained.network), factor)
+    try:
+        network.eval()(trained.example)
+    except RuntimeError as exc:
+        raise InvalidConfig(f"{type(trained.network).__name__} does not work at 1/{factor} of the resolution: {exc}") from exc
+    _fine_tune(network, trained, progress)
+    return network
+
+
+def pruned(
+    trained: Trained,
+    progress: Progress | None = None,
+    *,
+    flops_share: float = 0.5,
+    importance: Importance | None = None,
+    round_to: int = 8,
+) -> nn.Module:
+    """The network without its least important channels, fine-tuned; see `prune`.
+
+    `importance`: by default "batch_norm", or "l1" for a network without batch normalisation.
+    """
+    importance = importance or ("batch_norm" if has_batch_norm(trained.network) else "l1")
+    network = prune(trained.network, trained.example, flops_share=flops_share, importance=importance, round_to=round_to)
+    _fine_tune(network, trained, progress)
+    return network
+
+
+def robust(trained: Trained, progress: Progress | None = None) -> nn.Module:
+    """The network fine-tuned on pictures that went through lossy codecs.  Frozen layers stay frozen.
+
+    Raises InvalidConfig if the input is no picture.
+    """
+    if not is_picture(tuple(trained.example.shape), trained.train.images.dtype.name):
+        raise InvalidConfig(
+            f"a robust variant needs pictures, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}"
+        )
+    network = copy.deepcopy(trained.network)
+    train_network(
+        network,
+        trained.train,
+        _fine_tuning(trained.fit),
+        exit_weights=trained.exit_weights,
+        flip=trained.flip,
+        distort=recompress,
+        progress=progress,
+    )
+    return network
+
+
+def narrow(trained: Trained, progress: Progress | None = None, *, num_narrow: int = 64, factor: int = 2) -> nn.Module:
+    """The network with a narrow layer, trained as long as the original.  Arguments and errors as for `add_narrow_layer`."""
+    network = add_narrow_layer(trained.network, num_narrow, factor)
+    _teach(network, trained, trained.fit, progress)
+    return network
+
+
+CODECS = ("identity", "webp1", "webp1", "webp5", "webp30", "jpeg10", "jpeg20", "jpeg50")
+"""Codecs for the training of a robust variant, with equal probabilities.  Low qualities are more frequent, because they are harder."""
+
+
+def recompress(images: torch.Tensor) -> torch.Tensor:
+    """Encode and decode each picture, uint8 [N, C, H, W], with a codec out of CODECS.  torch's random generator chooses it."""
+    chosen = torch.randint(len(CODECS), (len(images),)).tolist()
+    decoded = [unpack(pack([image[None]], CODECS[number])).tensors[0] for image, number in zip(images.numpy(), chosen, strict=True)]
+    return torch.from_numpy(np.concatenate(decoded))
+
+
+def slim(trained: Trained, progress: Progress | None = None, *, flops_share: float = 0.25) -> nn.Module:
+    """The widest network of the same factory with at most `flops_share` of the FLOPs, trained from scratch by distillation.
+
+    Raises InvalidConfig if even the narrowest network has more.
+    """
+    target = flops_share * count_flops(trained.network, trained.example)
+    for step in range(WIDTH_STEPS - 1, 0, -1):
+        with seeded(trained.fit.seed):
+            network = trained.factory(step / WIDTH_STEPS)
+        if count_flops(network, trained.example) <= target:
+            _teach(network, trained, trained.fit, progress)
+            return network
+    raise InvalidConfig(f"no width of the factory has at most {flops_share:.0%} of the FLOPs; give a larger share")
+
+
+FORMS: dict[str, Callable[..., nn.Module]] = {
+    "dense": dense,
+    "robust": robust,
+    "narrow": narrow,
+    "lowres": lowres,
+    "pruned": pruned,
+    "slim": slim,
+}
+
+
+def _fine_tune(network: nn.Module, trained: Trained, progress: Progress | None) -> None:
+    network.requires_grad_(True)  # frozen layers too, because their inputs or widths have changed
+    _teach(network, trained, _fine_tuning(trained.fit), progress)
+
+
+def _fine_tuning(fit: FitSpec) -> FitSpec:
+    epochs = max(1, round(fit.epochs * FINE_TUNING_SHARE))
+    return msgspec.structs.replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
+
+
+def _teach(network: nn.Module, trained: Trained, spec: FitSpec, progress: Progress | None) -> None:
+    teacher = Teacher(network=trained.network)
+    train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=teacher, flip=trained.flip, progress=progress)

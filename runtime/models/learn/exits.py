@@ -1,0 +1,162 @@
+"""Add early exits to a network without changing its code.
+
+The network is traced to a graph of operators.  A tensor is live after an operator if it is computed and still needed.  A classifier can
+branch off where exactly one tensor is live:
+
+    x -> conv a -> relu b -> conv c -> add d -> conv e -> fc f       live after a: {a}, b: {b}, c: {b, c}, d: {d}, e: {e}
+                       \\_______________/                              places: b, d
+
+Of several places without weights between them, only the last one counts, so that the activation is included (b and not a).  At least two
+layers with weights must follow, else the exit would be as deep as the network's own classifier (so e is no place).
+Source: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Any
+
+import msgspec
+import torch
+from torch import fx, nn
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.learn.counting import flop_counter
+from drlctl.runtime.models.learn.export import trace
+from drlctl.runtime.models.learn.transfer import mark_new
+
+
+class Place(msgspec.Struct, frozen=True, kw_only=True):
+    """A place where a classifier can branch off."""
+
+    name: str
+    """Name of the operator whose output is the live tensor, for the argument `at` of `add_exits`."""
+    compute_fraction: float
+    """Share of the network's FLOPs up to this place."""
+    shape: tuple[int, ...]
+    """Shape of the live tensor for the example."""
+
+
+class ExitHead(nn.Module):
+    """Global average pooling of feature maps, and a linear classifier."""
+
+    def __init__(self, shape: Sequence[int], num_classes: int) -> None:
+        super().__init__()
+        self.pooled = tuple(range(2, len(shape)))
+        self.classify = nn.Linear(shape[1], num_classes)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """float32 [N, F, ...] -> logits [N, num_classes]"""
+        logits: torch.Tensor = self.classify(x.mean(self.pooled) if self.pooled else x)
+        return logits
+
+
+def add_exits(
+    module: nn.Module, example: torch.Tensor, *, at: int | Sequence[str], num_classes: int | None = None, seed: int = 0
+) -> fx.GraphModule:
+    """Add early exits to `module`.  The result returns a list of logits [N, num_classes], and shares the module's weights.
+
+    `at`: a number of exits, which are spread evenly over the FLOPs, or names from `find_places(module, example)`.
+    `seed`: of the new classifiers' weights, which need training.
+    Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits, or has no such places.
+    """
+    traced, run = _trace(module, example)
+    found = run.num_classes
+    if num_classes not in {None, found}:
+        raise InvalidConfig(f"num_classes is {num_classes}, but {type(module).__name__} returns {found} logits")
+    nodes = {node.name: node for node in traced.graph.nodes}
+    chosen = _choose(_places(traced.graph, run), at)
+    logits = []
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        for number, place in enumerate(chosen):
+            traced.add_submodule(f"exit_head_{number}", mark_new(ExitHead(place.shape, found)))
+            with traced.graph.inserting_after(nodes[place.name]):
+                logits.append(traced.graph.call_module(f"exit_head_{number}", (nodes[place.name],)))
+    output = traced.graph.output_node()
+    output.args = ([*logits, output.args[0]],)
+    traced.recompile()
+    return traced
+
+
+def find_places(module: nn.Module, example: torch.Tensor) -> list[Place]:
+    """The places where `add_exits` can add an exit, in order.  Raises InvalidConfig like `add_exits`."""
+    traced, run = _trace(module, example)
+    return _places(traced.graph, run)
+
+
+class _Run(fx.Interpreter):
+    """A run of an example that records the FLOPs and the result of each operator."""
+
+    def __init__(self, module: fx.GraphModule) -> None:
+        super().__init__(module)
+        self.flops: dict[fx.Node, int] = {}
+        self.tensors: dict[fx.Node, torch.Tensor] = {}
+        self.num_classes = 0
+
+    def run_node(self, n: fx.Node) -> Any:
+        """Run one operator.  Weights are not recorded as tensors."""
+        with flop_counter(batch_norm=False) as counter:
+            result = super().run_node(n)
+        self.flops[n] = counter.get_total_flops()
+        if isinstance(result, torch.Tensor) and n.op not in {"get_attr", "output"}:
+            self.tensors[n] = result.detach()
+        return result
+
+
+def _trace(module: nn.Module, example: torch.Tensor) -> tuple[fx.GraphModule, _Run]:
+    traced = trace(module)
+    run = _Run(traced)
+    training = module.training
+    traced.eval()
+    with torch.no_grad():
+        logits = run.run(example)
+    traced.train(training)
+    if not isinstance(logits, torch.Tensor) or logits.dim() != 2:
+        raise InvalidConfig(f"{type(module).__name__} must return one tensor of logits [N, num_classes] to be given exits")
+    run.num_classes = logits.shape[1]
+    return traced, run
+
+
+def _places(graph: fx.Graph, run: _Run) -> list[Place]:
+    nodes = list(graph.nodes)
+    order = {node: index for index, node in enumerate(nodes)}
+    last_use = {node: max((order[user] for user in node.users), default=-1) for node in run.tensors}
+    total = sum(run.flops.values())
+    done, live, alone = 0, set[fx.Node](), []
+    for index, node in enumerate(nodes):
+        done += run.flops[node]
+        live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
+        later = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
+        if live == {node} and done > 0 and later > 1 and _can_classify(run.tensors[node]):
+            alone.append(Place(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
+    groups = groupby(alone, key=lambda place: place.compute_fraction)
+    return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]
+
+
+def _can_classify(tensor: torch.Tensor) -> bool:
+    return tensor.dim() >= 2 and tensor.is_floating_point()
+
+
+def _choose(places: list[Place], at: int | Sequence[str]) -> list[Place]:
+    """The places named in `at` in the network's order; for a number, those closest to equal shares of the FLOPs."""
+    if isinstance(at, int):
+        if not 1 <= at <= len(places):
+            raise InvalidConfig(f"cannot add {at} exits; this network has places for 1..{len(places)}")
+        return _spread(places, at)
+    if not at or len(set(at)) != len(at) or not set(at) <= {place.name for place in places}:
+        raise InvalidConfig(f"exits must be at different places out of {', '.join(place.name for place in places)}, got {list(at)}")
+    return [place for place in places if place.name in at]
+
+
+def _spread(places: list[Place], count: int) -> list[Place]:
+    chosen: list[Place] = []
+    first = 0
+    for number in range(count):
+        target = (number + 1) / (count + 1)
+        allowed = range(first, len(places) - (count - 1 - number))
+        index = min(allowed, key=lambda index: abs(places[index].compute_fraction - target))
+        chosen.append(places[index])
+        first = index + 1
+    return chosen

@@ -1,0 +1,117 @@
+"""Structured pruning: whole channels are removed, which gives a smaller dense network without masks.
+
+The library torch-pruning finds the layers that must lose the same channels, such as both ends of a skip connection.  Source: Fang, Ma,
+Song, Mi, Wang, "DepGraph: Towards Any Structural Pruning", CVPR 2023.  The importance determines the removed channels:
+
+    batch_norm   the channels with the smallest scales of batch normalisation in the whole network
+                 Source: Liu et al., "Learning Efficient Convolutional Networks through Network Slimming", ICCV 2017, section 3
+    l1, l2       in each layer the same share of channels, those whose filters have the smallest norm
+                 Source: Li et al., "Pruning Filters for Efficient ConvNets", ICLR 2017, section 3.1 (l1; section 4.5 compares l2)
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Literal
+
+import torch
+import torch_pruning
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.learn.counting import count_flops
+
+Importance = Literal["batch_norm", "l1", "l2"]
+
+MAX_LAYER_RATIO = 0.9
+"""Largest share of channels that a layer can lose.  Without a limit, a global ranking could remove a whole layer."""
+NUM_BISECTIONS = 10
+
+
+def prune(
+    network: nn.Module, example: torch.Tensor, *, flops_share: float, importance: Importance = "batch_norm", round_to: int = 8
+) -> nn.Module:
+    """A copy of the network with at most `flops_share` (0..1) of its FLOPs on `example`.
+
+    The network maps uint8 [N, C, H, W] to a list of logits.  The copy has its remaining weights and needs fine-tuning.  Numbers of
+    channels are rounded to multiples of `round_to` if possible, because kernels work on blocks of 8.  Raises InvalidConfig if no such
+    copy is found, or if the network cannot be pruned.
+    """
+    if not 0 < flops_share < 1:
+        raise InvalidConfig(f"flops_share must lie between 0 and 1, got {flops_share}")
+    if importance == "batch_norm" and not has_batch_norm(network):
+        raise InvalidConfig(f"{type(network).__name__} has no batch normalisation to rank channels by; use importance 'l1' or 'l2'")
+    target = flops_share * count_flops(network, example)
+    low, high = 0.0, 1.0
+    best: nn.Module | None = None
+    for _ in range(NUM_BISECTIONS):
+        ratio = (low + high) / 2
+        smaller = remove_channels(network, example, ratio=ratio, importance=importance, round_to=round_to)
+        if count_flops(smaller, example) <= target:
+            best, high = smaller, ratio
+        else:
+            low = ratio
+    if best is None:
+        raise InvalidConfig(
+            f"cannot prune to {flops_share:.0%} of the FLOPs with importance {importance!r} and multiples of {round_to} channels;"
+            " increase flops_share"
+        )
+    return best
+
+
+def check_prunable(network: nn.Module, example: torch.Tensor) -> None:
+    """Raise InvalidConfig if the network cannot be pruned.  It need not be trained."""
+    remove_channels(network, example, ratio=0.5, importance="l1")
+
+
+def has_batch_norm(network: nn.Module) -> bool:
+    """Whether the network has batch normalisation."""
+    return any(isinstance(module, _BatchNorm) for module in network.modules())
+
+
+def remove_channels(network: nn.Module, example: torch.Tensor, *, ratio: float, importance: Importance, round_to: int = 1) -> nn.Module:
+    """A copy in evaluation mode without the least important channels; `ratio` is their share, 0..1.
+
+    Raises InvalidConfig for a network that torch-pruning cannot analyse, such as one that reshapes to constant sizes.
+    """
+    smaller = copy.deepcopy(network).eval().requires_grad_(True)
+    logits = smaller(example)
+    try:
+        with torch.enable_grad():
+            _pruner(smaller, example, ratio, importance, round_to, logits[-1].shape[1]).step()
+        shapes = [branch.shape for branch in smaller(example)]
+    except (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as exc:
+        raise InvalidConfig(f"{type(network).__name__} cannot be pruned: {type(exc).__name__}: {exc}; use a narrower one instead") from exc
+    if shapes != [branch.shape for branch in logits]:
+        raise InvalidConfig("pruning would change the number of logits; every exit must end with a linear layer")
+    smaller.zero_grad()
+    return smaller
+
+
+def _pruner(
+    network: nn.Module, example: torch.Tensor, ratio: float, importance: Importance, round_to: int, num_classes: int
+) -> torch_pruning.pruner.BasePruner:
+    return torch_pruning.pruner.BasePruner(
+        network,
+        example,
+        importance=_importance(importance),
+        global_pruning=importance == "batch_norm",
+        pruning_ratio=ratio,
+        max_pruning_ratio=MAX_LAYER_RATIO,
+        ignored_layers=_classifiers(network, num_classes),
+        round_to=round_to,
+    )
+
+
+def _importance(name: Importance) -> torch_pruning.importance.Importance:
+    if name == "batch_norm":
+        return torch_pruning.importance.BNScaleImportance()
+    return torch_pruning.importance.MagnitudeImportance(p=int(name[1]))
+
+
+def _classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:
+    """Layers that are not pruned: those with logits as output, and linear layers that are narrower."""
+    linear = [module for module in network.modules() if isinstance(module, nn.Linear) and module.out_features <= num_classes]
+    convolutions = [module for module in network.modules() if isinstance(module, nn.Conv2d) and module.out_channels == num_classes]
+    return [*linear, *convolutions]

@@ -1,0 +1,287 @@
+"""Training of networks with several exits, from scratch, by distillation, or as fine-tuning.
+
+    loss = sum over exits e of  w_e [(1 - a) CE(z_e, y) + a T^2 KL(softmax(t / T) || softmax(z_e / T))]
+
+z_e are the exit's logits, y is the label, t are the teacher's last logits, T is the temperature, and a the teacher's share (0 without one).
+Sources: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.B (sum over exits); Hinton, Vinyals, Dean, "Distilling the
+Knowledge in a Neural Network", arXiv:1503.02531, section 2 (distillation).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.learn.transfer import parameter_groups, split_frozen
+from drlctl.runtime.models.networks.pixels import WHITE
+
+if TYPE_CHECKING:
+    from drlctl.runtime.models.spec.zoo import FitSpec
+
+T = TypeVar("T")
+
+Progress = Callable[[float], None]
+Distortion = Callable[[torch.Tensor], torch.Tensor]
+"""Pictures uint8 [N, C, H, W] -> the same pictures, changed."""
+
+TRAINING_SIDE = 5 / 7
+"""Sides of a photograph in training, relative to the network's input: 160 pixels of 224."""
+MIN_PART = 0.4
+"""Smallest side of the random part of a photograph, as a share."""
+MAX_BRIGHTNESS, MAX_CONTRAST = 20.0, 0.2
+"""Largest random change of a photograph's values, which are in 0..255, and of their distance from the mean, as a share."""
+
+
+class Teacher(msgspec.Struct, frozen=True, kw_only=True):
+    """The teacher in distillation."""
+
+    network: nn.Module
+    """Images -> logits, or a list of them.  All exits of the student learn from the last."""
+    temperature: float = 4.0
+    """Divisor of the logits.  A higher one gives the wrong classes more influence."""
+    share: float = 0.7
+    """Share of the distillation in the loss, 0..1.  The labels have the rest."""
+
+    def __post_init__(self) -> None:
+        if not self.temperature > 0 or not 0 <= self.share <= 1:
+            raise InvalidConfig(f"a teacher needs temperature > 0 and share in 0..1, got {self.temperature} and {self.share}")
+
+
+def fit_network(
+    make: Callable[[], nn.Module],
+    train: Examples,
+    spec: FitSpec,
+    *,
+    exit_weights: Sequence[float] | None = None,
+    progress: Progress | None = None,
+) -> nn.Module:
+    """Make a network and train it.  `spec.seed` also determines its initial weights.  Other arguments and errors as for `train_network`."""
+    with seeded(spec.seed):
+        network = make()
+        _run(network, train, spec, exit_weights, None, spec.flip, progress or _silent)
+    return network
+
+
+def train_network(
+    network: nn.Module,
+    train: Examples,
+    spec: FitSpec,
+    *,
+    exit_weights: Sequence[float] | None = None,
+    teacher: Teacher | None = None,
+    flip: bool = False,
+    distort: Distortion | None = None,
+    progress: Progress | None = None,
+) -> None:
+    """Train a network in place: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
+
+    `exit_weights`: weights of the exits' losses, by default 1.  `flip`: mirror pictures at random.  `distort`: applied to the pictures of
+    each batch after the augmentation.  `progress`: called with the completed share after each batch.  The network is in evaluation mode
+    afterwards, and torch's random generator is as before.
+    Training on CPUs is faster in the channels-last memory format.
+    Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
+    """
+    with seeded(spec.seed):
+        _run(network, train, spec, exit_weights, teacher, flip, progress or _silent, distort)
+
+
+def objective(
+    network: Callable[[torch.Tensor], Any],
+    batch: torch.Tensor,
+    labels: torch.Tensor,
+    exit_weights: Sequence[float] | None = None,
+    teacher: Teacher | None = None,
+    label_smoothing: float = 0.0,
+) -> torch.Tensor:
+    """The loss of one batch, as in the formula of the module.
+
+    `network` returns logits [N, num_classes], or a list with those of each exit.  Raises InvalidConfig like `train_network`.
+    """
+    output = network(batch)
+    losses = _losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
+    return losses @ _weights(exit_weights, len(losses))
+
+
+def set_training_mode(network: nn.Module) -> None:
+    """Set training mode, except for modules with only frozen parameters, so that their running statistics do not change."""
+    network.train()
+    for module in network.modules():
+        parameters = list(module.parameters())
+        if parameters and not any(parameter.requires_grad for parameter in parameters):
+            module.eval()
+
+
+@contextmanager
+def one_thread() -> Iterator[None]:
+    """Limit torch to one thread.  On two cores, two processes with two threads each would be five times slower."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+def _on_features(network: nn.Module, features: tuple[torch.Tensor, ...]) -> Callable[[torch.Tensor], Any]:
+    """The network with the results of its frozen layers."""
+    return lambda images: network(images, *features)
+
+
+def _run(
+    whole: nn.Module,
+    train: Examples,
+    spec: FitSpec,
+    exit_weights: Sequence[float] | None,
+    teacher: Teacher | None,
+    flip: bool,
+    progress: Progress,
+    distort: Distortion | None = None,
+) -> None:
+    images, labels = torch.from_numpy(train.array[:, 0]), torch.from_numpy(train.labels)
+    num_batches = len(labels) // spec.batch_size
+    if num_batches < 1:
+        raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
+    height, width = _training_size(whole, images) if spec.photographs else images.shape[2:]
+    change = partial(_random_parts, size=(height, width)) if spec.photographs else partial(_shifted, limit=spec.max_shift_pixels)
+    frozen, network = split_frozen(whole, images[:1, :, :height, :width])
+    groups = parameter_groups(network, spec.learning_rate, spec.new_layers_factor)
+    optimiser = torch.optim.AdamW(groups)
+    num_steps = spec.epochs * num_batches
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps)
+
+    def prepare(batch: torch.Tensor) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
+        changed = batch if distort is None else distort(batch)
+        return changed, frozen(changed)
+
+    set_training_mode(network)
+    order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
+    jobs = ((index, _mirrored(change(images[index])) if flip else change(images[index])) for indices in order for index in indices)
+    for step, (index, (batch, features)) in enumerate(_ahead(prepare, jobs), start=1):
+        optimiser.zero_grad()
+        loss = objective(_on_features(network, features), batch, labels[index], exit_weights, teacher, spec.label_smoothing)
+        torch.autograd.backward(loss)
+        optimiser.step()
+        schedule.step()
+        progress(step / num_steps)
+    whole.eval()
+
+
+def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
+    """(key, batch) -> (key, prepared batch).  Another thread prepares the next one while the caller uses the last."""
+    with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as helper:
+        waiting: tuple[torch.Tensor, Future[T]] | None = None
+        for key, batch in jobs:
+            following = key, helper.submit(prepare, batch)
+            if waiting is not None:
+                yield waiting[0], waiting[1].result()
+            waiting = following
+        if waiting is not None:
+            yield waiting[0], waiting[1].result()
+
+
+def _training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
+    """Height and width of photographs [N, C, H, W] in training: TRAINING_SIDE, or the whole size if the network takes no other."""
+    height, width = (round(side * TRAINING_SIDE) for side in images.shape[2:])
+    try:
+        with torch.no_grad():
+            network.eval()(images[:1, :, :height, :width])
+    except RuntimeError:
+        return images.shape[2], images.shape[3]
+    return height, width
+
+
+def _losses(
+    logits: list[torch.Tensor], batch: torch.Tensor, labels: torch.Tensor, teacher: Teacher | None, label_smoothing: float
+) -> torch.Tensor:
+    """Loss of each exit, [E]."""
+    losses = torch.stack([functional.cross_entropy(branch, labels, label_smoothing=label_smoothing) for branch in logits])
+    if teacher is None:
+        return losses
+    with torch.no_grad():
+        answer = teacher.network.eval()(batch)
+        last = answer if isinstance(answer, torch.Tensor) else answer[-1]
+        teacher_log_p = functional.log_softmax(last / teacher.temperature, dim=1)
+    student_log_p = [functional.log_softmax(branch / teacher.temperature, dim=1) for branch in logits]
+    distillation = torch.stack(
+        [functional.kl_div(branch, teacher_log_p, reduction="batchmean", log_target=True) for branch in student_log_p]
+    )
+    return (1 - teacher.share) * losses + teacher.share * teacher.temperature**2 * distillation
+
+
+def _weights(exit_weights: Sequence[float] | None, num_exits: int) -> torch.Tensor:
+    if exit_weights is None or num_exits == 1:
+        return torch.ones(num_exits)
+    weights = torch.tensor(exit_weights, dtype=torch.float32)
+    if len(weights) != num_exits:
+        raise InvalidConfig(f"{len(weights)} exit weights for {num_exits} exits; give one each")
+    return weights
+
+
+def _shifted(images: torch.Tensor, limit: int) -> torch.Tensor:
+    """Shift each picture [N, C, H, W] by a random offset of up to `limit` pixels."""
+    height, width = images.shape[2:]
+    padded = functional.pad(images, (limit, limit, limit, limit))
+    offsets = torch.randint(0, 2 * limit + 1, (len(images), 2)).tolist()
+    return torch.stack([picture[:, y : y + height, x : x + width] for picture, (y, x) in zip(padded, offsets, strict=True)])
+
+
+def _mirrored(images: torch.Tensor) -> torch.Tensor:
+    """Mirror half of the pictures [N, C, H, W], chosen at random."""
+    chosen = torch.rand(len(images)) < 0.5
+    return torch.where(chosen[:, None, None, None], images.flip(3), images)
+
+
+def _random_parts(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
+    """A random part of each picture uint8 [N, C, H, W], resized to `size`, with random brightness and contrast."""
+    parts = []
+    for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):
+        height, width = (round(side * (MIN_PART + share * (1 - MIN_PART))) for side in image.shape[1:])
+        y, x = round(top * (image.shape[1] - height)), round(left * (image.shape[2] - width))
+        part = image[None, :, y : y + height, x : x + width].to(torch.float32)
+        parts.append(functional.interpolate(part, list(size), mode="bilinear", antialias=True))
+    values = torch.cat(parts)
+    contrast, brightness = (torch.empty(len(images), 1, 1, 1).uniform_(-each, each) for each in (MAX_CONTRAST, MAX_BRIGHTNESS))
+    mean = values.mean((1, 2, 3), keepdim=True)
+    return (mean + (1 + contrast) * (values - mean) + brightness).round().clamp(0, WHITE).to(images.dtype)
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed torch's random generator and use one thread.  Both are restored afterwards."""
+    with one_thread(), torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        yield
+
+
+def _silent(share: float) -> None:
+    """Ignore the progress."""
+
+
+BATCH_SIZE = 250
+
+
+def exit_logits(network: nn.Module, images: np.ndarray) -> np.ndarray:
+    """The logits of all exits, float32 [E, N, num_classes], for images uint8 [N, 1, C, H, W]."""
+    network.eval()
+    with one_thread(), torch.inference_mode():
+        batches = torch.split(torch.from_numpy(images[:, 0]), BATCH_SIZE)
+        parts = [torch.stack(list(network(batch))) for batch in batches]
+        logits: np.ndarray = torch.cat(parts, dim=1).numpy()
+    return logits
+
+
+def exit_accuracies(network: nn.Module, examples: Examples) -> list[float]:
+    """The accuracy of each exit."""
+    answers = exit_logits(network, examples.array).argmax(axis=2)
+    return [float(share) for share in (answers == examples.labels).mean(axis=1)]

@@ -1,0 +1,122 @@
+"""Privacy of the tensors at each cut: distance correlation with the input, and quality of reconstructed inputs.
+
+Needs the `train` extra.  See runtime/models/privacy/reconstruction.py for the attack and its assumptions, and runtime/models/privacy/similarity.py for
+distance correlation, NMSE and SSIM.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.networks.pixels import WHITE
+from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec, Method
+from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse, ssim
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
+
+LEAKAGE_PICTURES = 200
+"""Largest number of pictures for the distance correlation, whose bias depends on it."""
+MAX_UNSEEN = 400
+"""Largest number of pictures to attack."""
+THUMBNAIL = 64
+"""The attack reconstructs larger pictures as thumbnails with sides of about this many pixels, which show what is in them."""
+
+
+class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
+    """Privacy of one cut of one variant."""
+
+    cut: int
+    leakage: float
+    """Distance correlation between the raw input and the sent tensors; 1 at cut 0."""
+    nmse: float
+    """Normalised mean squared error of the reconstruction: 0 is perfect, 1 (0 dB) is no better than the mean picture."""
+    ssim: float
+    """Structural similarity of the reconstruction: 1 is perfect."""
+    attack_s: float
+    """Duration of the attacker's training."""
+    method: Method | None = None
+    """Method of the best attack; None at cut 0."""
+    guesses: np.ndarray
+    """Reconstructions of the unseen pictures, float32 [N, C, H, W] in 0..1."""
+
+
+def measure_privacy(
+    engine: Engine,
+    variant: str,
+    own: np.ndarray,
+    unseen: np.ndarray,
+    *,
+    codec: str = IDENTITY,
+    spec: AttackSpec | None = None,
+    progress: Progress | None = None,
+) -> tuple[CutPrivacy, ...]:
+    """Train an attacker for every cut 0..S of a variant with its `own` pictures, and evaluate it on `unseen` ones.
+
+    Both are uint8 [N, 1, C, H, W] and disjoint.  `codec`: the codec of the sent tensors.  At cut 0 the device sends the picture itself.
+    For thumbnails, the values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
+    Raises InvalidInput if the inputs are not pictures, and InvalidDecision for an unknown codec.
+    """
+    if own.ndim != 5 or own.dtype != np.uint8:
+        raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
+    spec = spec or AttackSpec()
+    own, unseen = own[: spec.max_pictures], unseen[:MAX_UNSEEN]
+    targets, pictures = (averaged(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
+    cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=pictures)]
+    for cut in range(1, engine.manifest.num_stages + 1):
+        if progress is not None:
+            progress(f"attacking cut {cut} of {variant}", (cut - 1) / engine.manifest.num_stages)
+        seen, victims = (_crossing(engine, variant, cut, some, codec) for some in (own, unseen))
+        started_s = time.perf_counter()
+        attacker = Attacker(seen, targets, spec)
+        attack_s = time.perf_counter() - started_s
+        guesses = attacker.guess(victims)
+        cuts.append(
+            CutPrivacy(
+                cut=cut,
+                leakage=_leakage(pictures, victims),
+                nmse=nmse(pictures, guesses, targets.mean(axis=0)),
+                ssim=ssim(pictures, guesses),
+                attack_s=attack_s,
+                method=attacker.method,
+                guesses=guesses,
+            )
+        )
+    return tuple(cuts)
+
+
+def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray, codec: str) -> list[np.ndarray]:
+    """The tensors at a cut for all pictures, [N, ...] each, after decoding.
+
+    They are computed from the pictures for every cut, so that only the tensors of one cut are in memory.
+    """
+
+    def received(picture: np.ndarray) -> list[np.ndarray]:
+        tensors = unpack(pack(engine.run(variant, 0, cut, None, [picture]), codec)).tensors
+        if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
+            raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the picture")
+        return [averaged(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
+
+    return [np.concatenate(parts) for parts in zip(*map_in_threads(received, pictures), strict=True)]
+
+
+def averaged(maps: np.ndarray) -> np.ndarray:
+    """Maps [N, C, H, W] with sides of THUMBNAIL at most: the means of square blocks.  Other tensors stay as they are."""
+    if maps.ndim != 4 or (block := math.ceil(max(maps.shape[2:]) / THUMBNAIL)) < 2:
+        return maps
+    height, width = (side // block for side in maps.shape[2:])
+    cropped = maps[:, :, : height * block, : width * block]
+    means: np.ndarray = cropped.reshape(*maps.shape[:2], height, block, width, block).mean(axis=(3, 5), dtype=np.float32)
+    return means
+
+
+def _leakage(pictures: np.ndarray, victims: list[np.ndarray]) -> float:
+    num = min(LEAKAGE_PICTURES, len(pictures))
+    crossing = np.concatenate([tensor[:num].reshape(num, -1).astype(np.float64) for tensor in victims], axis=1)
+    return distance_correlation(pictures[:num], crossing)

@@ -1,0 +1,114 @@
+"""Graph variants: functions that convert a staged fp32 graph to another precision."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import onnx
+from onnxruntime.transformers.float16 import convert_float_to_float16
+from onnxruntime.transformers.onnx_model import OnnxModel
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.graph.trial import Inputs, trial_session
+from drlctl.runtime.models.quantise.cut_tensors import quantise_cut_tensors
+from drlctl.runtime.models.quantise.quantisation import quantise
+
+# ----------------------------------------------------------------
+# Half precision: weights and activations in float16, which halves the size of files and of tensors at cuts.
+#
+# It is meant for GPUs.  ONNX Runtime's CPU provider has no float16 convolutions for x86 processors, and converts to float32 around them,
+# so it takes more time than fp32 there.
+
+
+def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
+    """Convert the graph to float16, except its inputs and logits.
+
+    Weights outside the range of float16 are clipped.  Activations above 65504 overflow.
+    Raises InvalidModel if the converted graph does not run.
+    """
+    model = onnx.ModelProto()
+    model.CopyFrom(graph.model)
+    try:
+        converted = convert_float_to_float16(model, keep_io_types=True)
+        OnnxModel(converted).topological_sort(is_deterministic=True)  # the converter appends its casts at the end
+        renamed = _renamed(converted.graph)
+        cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
+        staged = graph.with_model(_typed(converted), cuts)
+        trial_session(staged.model)
+    except InvalidModel:
+        raise
+    except Exception as exc:  # the exceptions of the converter, onnx and ONNX Runtime have no common base
+        raise InvalidModel(f"the network cannot be converted to half precision: {exc}; remove `fp16` from its variants") from exc
+    return staged
+
+
+def _typed(model: onnx.ModelProto) -> onnx.ModelProto:
+    """The model with newly inferred types, because the converter sets wrong ones after operators that stay in float32."""
+    shapes = {value.name: value.type.tensor_type.shape for value in model.graph.value_info}
+    bare = onnx.ModelProto()
+    bare.CopyFrom(model)
+    del bare.graph.value_info[:]
+    inferred = onnx.shape_inference.infer_shapes(bare)
+    for value in inferred.graph.value_info:
+        if value.name in shapes:
+            value.type.tensor_type.shape.CopyFrom(shapes[value.name])
+    return inferred
+
+
+def _renamed(graph: onnx.GraphProto) -> dict[str, str]:
+    """Float input or output of the graph -> the float16 tensor that replaces it inside."""
+    outputs = {value.name for value in graph.output}
+    casts = [(node.input[0], node.output[0], node.attribute[0].i) for node in graph.node if node.op_type == "Cast"]
+    floats = {value.name for value in graph.input if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT}
+    at_inputs = {source: result for source, result, to in casts if source in floats and to == onnx.TensorProto.FLOAT16}
+    at_outputs = {result: source for source, result, to in casts if result in outputs and to == onnx.TensorProto.FLOAT}
+    return at_inputs | at_outputs
+
+
+NUM_CALIBRATION = 64
+MIN_CALIBRATION = 4
+MAX_CALIBRATION_BYTES = 32 << 20
+"""Limit for the inputs of a calibration, if they are more than MIN_CALIBRATION."""
+ACTIVATIONS = ("Clip", "Relu")
+
+
+def calibration_inputs(examples: Examples, num: int = NUM_CALIBRATION) -> list[Inputs]:
+    """The inputs of the first examples, at most `num`."""
+    num_bytes = sum(each.nbytes for each in examples.inputs(0))
+    num_kept = max(MIN_CALIBRATION, MAX_CALIBRATION_BYTES // max(1, num_bytes))
+    return [examples.inputs(index) for index in range(min(num, num_kept, len(examples.labels)))]
+
+
+def fp32(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
+    """Return the graph as it is."""
+    return graph
+
+
+def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
+    """Quantise the graph to uint8 activations and int8 weights.
+
+    Cuts have the quantised tensors, which have a quarter of the bytes.  Errors as for `quantise`.
+    """
+    quantised = quantise(graph.model, calibration)
+    renamed = _stored_as_integers(quantised.graph)
+    existing = {name for node in quantised.graph.node for name in node.output}
+    for node in reversed(graph.model.graph.node):
+        if node.op_type in ACTIVATIONS and node.input[0] not in existing:  # the quantiser made it a part of the operator before it
+            renamed[node.input[0]] = renamed.get(node.output[0], node.output[0])
+    left = {name for cut in graph.cuts[1:] for name in cut} - set(renamed)
+    renamed |= quantise_cut_tensors(quantised.graph, graph.model, sorted(left), calibration)
+    cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
+    return graph.with_model(quantised, cuts)
+
+
+def _stored_as_integers(graph: onnx.GraphProto) -> dict[str, str]:
+    """Tensors that are read in quantised form only -> that form."""
+    readers = Counter(name for node in graph.node for name in {*node.input})
+    readers.update(value.name for value in graph.output)
+    return {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear" and readers[node.input[0]] == 1}
+
+
+VARIANTS: dict[str, Callable[[StagedGraph, Sequence[Inputs]], StagedGraph]] = {"fp32": fp32, "fp16": fp16, "int8": int8}

@@ -1,0 +1,130 @@
+"""Choice of the convolutions that are quantised: those that lose little precision and gain time.
+
+Both are computed from the graph and from measured activations, never from measured times, so every machine builds the same stages.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import onnx
+from onnx import numpy_helper
+
+from drlctl.runtime.models.graph.cut_points import node_flops
+
+FOLLOWING = ("Add", "Clip", "Concat", "MaxPool", "Relu")
+"""Operators that are quantised too if one of their inputs comes from a quantised operator."""
+LEVELS = 255
+"""Largest quantised activation."""
+LARGEST_ERROR = 0.1
+"""Largest error of a convolution's output because of its rounded input, relative to the output's standard deviation.
+
+Most layers are near 0.02.  Depthwise convolutions behind a Hardswish reach 0.9, because some of their channels have much smaller values."""
+MIN_FLOPS = 60
+"""FLOPs that integer kernels must do for each value that is converted between float and integers; measured with AVX2."""
+CONVERSION_VALUES = 10_000
+"""A conversion costs as much as this number of values more."""
+
+
+class Activation(NamedTuple):
+    """Statistics of one tensor over all calibration inputs."""
+
+    lowest: float
+    highest: float
+    means: np.ndarray
+    """float64 [C], for a tensor [1, C, ...]"""
+    squares: np.ndarray
+    """float64 [C], means of the squared values."""
+
+    @property
+    def scale(self) -> float:
+        """Step between two quantised values."""
+        return (max(0.0, self.highest) - min(0.0, self.lowest)) / LEVELS
+
+
+def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation]) -> list[onnx.NodeProto]:
+    """The convolutions that are quantised, and the operators between them, in the order of the graph.  The first one stays in float.
+
+    `activations`: of the inputs and outputs of all convolutions.
+    """
+    weights = {tensor.name: tensor for tensor in graph.initializer}
+    convolutions = [node for node in graph.node if node.op_type == "Conv"]
+    sensitive = [
+        node
+        for node in convolutions[1:]
+        if node.input[1] in weights and input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations) > LARGEST_ERROR
+    ]
+    in_float = {node.output[0] for node in (convolutions[0], *sensitive)} | _convolutions_before(graph, sensitive)
+    chosen = _with_following(graph, {node.output[0] for node in convolutions} - in_float)
+    values = (*graph.value_info, *graph.input, *graph.output)
+    shapes = {value.name: tuple(extent.dim_value for extent in value.type.tensor_type.shape.dim) for value in values}
+    shapes |= {name: tuple(tensor.dims) for name, tensor in weights.items()}
+    kept = {node.output[0] for group in _connected(chosen) if _gains_time(graph, group, shapes) for node in group}
+    return [node for node in chosen if node.output[0] in kept]
+
+
+def input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]) -> float:
+    """Error of a convolution's output if its input is quantised with one scale, relative to the output's standard deviation."""
+    output = activations[node.output[0]]
+    variance = float((output.squares - np.square(output.means)).sum())
+    noise = float(np.square(weight, dtype=np.float64).sum()) * activations[node.input[0]].scale ** 2 / 12  # of a uniform distribution
+    return math.sqrt(noise / variance) if variance > 0 else 0.0
+
+
+def _convolutions_before(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
+    """Outputs of the convolutions from which the inputs of the nodes are computed, without others in between.
+
+    They would round their outputs, which is as bad for the nodes as rounded inputs.
+    """
+    wanted, found = {node.input[0] for node in nodes}, set[str]()
+    for node in reversed(graph.node):
+        if wanted.isdisjoint(node.output):
+            continue
+        if node.op_type == "Conv":
+            found.add(node.output[0])
+        else:
+            wanted.update(node.input)
+    return found
+
+
+def _with_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
+    """The convolutions with these outputs, and the operators that read their results."""
+    chosen, reached = [], set[str]()
+    for node in graph.node:
+        if node.output[0] in convolutions or (node.op_type in FOLLOWING and not reached.isdisjoint(node.input)):
+            chosen.append(node)
+            reached.update(node.output)
+    return chosen
+
+
+def _connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
+    """Groups of nodes that exchange tensors."""
+    groups: list[tuple[set[str], list[onnx.NodeProto]]] = []
+    for node in nodes:
+        tensors, members = {*node.input, *node.output}, [node]
+        apart = []
+        for group in groups:
+            if group[0].isdisjoint(node.input):
+                apart.append(group)
+            else:
+                tensors, members = tensors | group[0], group[1] + members
+        groups = [*apart, (tensors, members)]
+    return [members for _, members in groups]
+
+
+def _gains_time(graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]) -> bool:
+    """Whether integer kernels save more time in a group than the conversions at its borders take."""
+    produced, results = {name for node in group for name in node.output}, {node.output[0] for node in group}
+    readers = defaultdict(list)
+    for node in graph.node:
+        for name in node.input:
+            readers[name].append(node.output[0] in results)
+    constants = {tensor.name for tensor in graph.initializer}
+    entering = {name for node in group for name in node.input if name} - produced - constants
+    leaving = {name for name in produced if not all(readers[name]) or not readers[name]}
+    num_values = sum(math.prod(shapes.get(name, ())) + CONVERSION_VALUES for name in entering | leaving)
+    return sum(node_flops(node, shapes) for node in group if node.op_type == "Conv") >= MIN_FLOPS * num_values

@@ -1,0 +1,225 @@
+"""Static quantisation of a graph: uint8 activations, int8 weights, and biases corrected for the rounding of weights.
+
+Convolutions are quantised here, matrix products in `products`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import numpy as np
+import onnx
+from onnx import helper, numpy_helper
+from onnxruntime.quantization import QuantType
+from onnxruntime.quantization.calibrate import CalibrationMethod, TensorData, TensorsData
+from onnxruntime.quantization.qdq_quantizer import QDQQuantizer
+from onnxruntime.quantization.quant_utils import add_pre_process_metadata
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.trial import Inputs, observe
+from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, weight_scales
+from drlctl.runtime.models.quantise.layer_choice import FOLLOWING, Activation, choose_layers
+from drlctl.runtime.models.quantise.products import MIN_WEIGHTS, drop_unused, quantise_products
+
+
+def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
+    """Quantise a graph with inferred shapes.  `examples`: all inputs of each, for the calibration.
+
+    The operators up to the first convolution stay in float.  They normalise the input, which has no bits to spare, and with few input
+    channels ONNX Runtime's float kernel is faster.  The last layers stay in float too, because logits need the precision.
+    Raises InvalidModel for a network without further convolutions, matrix products and embeddings.
+    """
+    quantised = onnx.ModelProto()
+    quantised.CopyFrom(model)
+    num_tables, num_products = _quantise_tables(quantised.graph), quantise_products(quantised, examples)
+    convolutions = [index for index, node in enumerate(quantised.graph.node) if node.op_type == "Conv"]
+    if not num_tables + num_products and len(convolutions) < 2:
+        raise InvalidModel(
+            "an int8 variant needs at least 2 convolutions or matrix products with constant weights, because the first convolution and the"
+            " last layer stay in float; remove `int8` from the variants"
+        )
+    if len(convolutions) < 2:
+        return quantised
+    return _quantise_convolutions(onnx.shape_inference.infer_shapes(quantised, strict_mode=True), model, examples)
+
+
+def _quantise_tables(graph: onnx.GraphProto) -> int:
+    """Store the tables of embeddings as int8 with a scale for each column, and return their number."""
+    tables = {tensor.name: tensor for tensor in graph.initializer if tensor.data_type == onnx.TensorProto.FLOAT and len(tensor.dims) == 2}
+    readers: dict[str, list[onnx.NodeProto]] = defaultdict(list)
+    for node in graph.node:
+        for name in node.input:
+            readers[name].append(node)
+    found, nodes = set[str](), []
+    for node in graph.node:
+        nodes.append(node)
+        table = tables.get(node.input[0]) if node.op_type == "Gather" else None
+        by_row = all(attribute.i == 0 for attribute in node.attribute)
+        if (
+            table is None
+            or not by_row
+            or math.prod(table.dims) < MIN_WEIGHTS
+            or any(each.op_type != "Gather" for each in readers[table.name])
+        ):
+            continue
+        name = table.name
+        if name not in found:
+            found.add(name)
+            values = numpy_helper.to_array(table)
+            scales = np.maximum(np.abs(values).max(axis=0) / WEIGHT_LIMIT, np.finfo(np.float32).tiny)
+            constants = {"integers": np.round(values / scales).astype(np.int8), "scale": scales, "zero": np.zeros(len(scales), np.int8)}
+            graph.initializer.extend(numpy_helper.from_array(value, f"{name}_{key}") for key, value in constants.items())
+        result = node.output[0]
+        node.input[0], node.output[0] = f"{name}_integers", f"{result}_integers"
+        nodes.append(
+            helper.make_node("DequantizeLinear", [node.output[0], f"{name}_scale", f"{name}_zero"], [result], name=result, axis=-1)
+        )
+    del graph.node[:]
+    graph.node.extend(nodes)
+    drop_unused(graph)
+    return len(found)
+
+
+def _quantise_convolutions(corrected: onnx.ModelProto, model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
+    """Quantise the convolutions of a graph, and operators after them.  `model`: the original graph."""
+    kinds = ("Conv", *FOLLOWING)
+    activations = _measure(model, [node for node in corrected.graph.node if node.op_type in kinds], examples)
+    nodes = choose_layers(corrected.graph, activations)
+    if not nodes:
+        return corrected
+    _add_biases(corrected.graph, [node for node in nodes if node.op_type == "Conv"])
+    add_pre_process_metadata(corrected)  # marks the model as pre-processed: shapes are inferred, and normalisation is folded
+    ranges = {name: TensorData(lowest=np.float32(each.lowest), highest=np.float32(each.highest)) for name, each in activations.items()}
+    quantiser = QDQQuantizer(
+        corrected,
+        per_channel=True,
+        reduce_range=True,
+        weight_qType=QuantType.QInt8,
+        activation_qType=QuantType.QUInt8,
+        tensors_range=TensorsData(CalibrationMethod.MinMax, ranges),
+        nodes_to_quantize=[node.name for node in nodes],
+        nodes_to_exclude=[],
+        op_types_to_quantize=kinds,
+        extra_options={"QDQDisableWeightAdjustForInt32Bias": True},  # `_refine_weights` does that, 20 times faster
+    )
+    with _without_warnings():
+        quantiser.quantize_model()
+    quantiser.model.topological_sort()
+    quantised: onnx.ModelProto = quantiser.model.model
+    _keep_exact(quantised.graph, nodes)
+    _refine_weights(quantised.graph, corrected.graph, activations)
+    return quantised
+
+
+def _keep_exact(graph: onnx.GraphProto, chosen: Sequence[onnx.NodeProto]) -> None:
+    """Let operators that stay in float read exact tensors.  The quantiser gives all readers of a tensor the rounded one."""
+    names, results = {node.name for node in chosen}, {name for node in chosen for name in node.output}
+    exact = {node.output[0]: node.input[0] for node in graph.node if node.op_type == "QuantizeLinear" and node.input[0] not in results}
+    restored = {
+        node.output[0]: exact[node.input[0]] for node in graph.node if node.op_type == "DequantizeLinear" and node.input[0] in exact
+    }
+    for node in graph.node:
+        if node.name not in names:
+            node.input[:] = [restored.get(name, name) for name in node.input]
+
+
+@contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Silence the quantiser's warnings on the root logger.  They are about scales that `_refine_weights` replaces."""
+    root = logging.getLogger()
+    root.addFilter(_is_error)
+    try:
+        yield
+    finally:
+        root.removeFilter(_is_error)
+
+
+def _is_error(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR
+
+
+def _measure(model: onnx.ModelProto, nodes: Sequence[onnx.NodeProto], examples: Sequence[Inputs]) -> dict[str, Activation]:
+    """Statistics of all float tensors that the nodes read or write."""
+    floats = {
+        value.name
+        for value in (*model.graph.input, *model.graph.value_info, *model.graph.output)
+        if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT
+    }
+    names = sorted({name for node in nodes for name in (*node.input, *node.output)} & floats)
+    found: dict[str, list[Activation]] = defaultdict(list)
+    for values in observe(model, names, examples):
+        for name, value in values.items():
+            found[name].append(_describe(value))
+    return {name: _merge(each) for name, each in found.items()}
+
+
+def _describe(value: np.ndarray) -> Activation:
+    if value.ndim < 2:
+        return Activation(float(value.min()), float(value.max()), np.zeros(0), np.zeros(0))
+    rows = value[0].reshape(value.shape[1], -1)
+    squares = np.einsum("ij,ij->i", rows, rows, dtype=np.float64)
+    return Activation(float(value.min()), float(value.max()), rows.mean(axis=1, dtype=np.float64), squares / max(1, rows.shape[1]))
+
+
+def _merge(parts: Sequence[Activation]) -> Activation:
+    lowest, highest = min(part.lowest for part in parts), max(part.highest for part in parts)
+    means, squares = (np.mean([getattr(part, name) for part in parts], axis=0) for name in ("means", "squares"))
+    return Activation(lowest, highest, means, squares)
+
+
+def _add_biases(graph: onnx.GraphProto, convolutions: Sequence[onnx.NodeProto]) -> None:
+    """Give every convolution a bias of its own."""
+    tensors = {tensor.name: tensor for tensor in graph.initializer}
+    for node in convolutions:
+        weight = tensors.get(node.input[1])
+        given = node.input[2] if len(node.input) > 2 else ""
+        if weight is None or (given and given not in tensors):
+            continue
+        bias = numpy_helper.to_array(tensors[given]) if given else np.zeros(weight.dims[0], np.float32)
+        name = f"{node.output[0]}_bias"
+        graph.initializer.append(numpy_helper.from_array(bias, name))
+        node.input[:] = [*node.input[:2], name]
+
+
+def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activations: dict[str, Activation]) -> None:
+    """Quantise the convolutions' weights with finer scales than the quantiser's 7 bits, and correct their biases.
+
+    The mean output that a convolution loses by the rounding of its weights is added to its bias.
+    Source: Nagel et al., "Data-Free Quantization Through Weight Equalization and Bias Correction", ICCV 2019, section 4.2.
+    """
+    floats = {tensor.name: tensor for tensor in original.initializer}
+    convolutions = {node.name: node for node in original.node if node.op_type == "Conv"}
+    stored = {tensor.name: tensor for tensor in quantised.initializer}
+    sources = {node.output[0]: node for node in quantised.node if node.op_type == "DequantizeLinear"}
+    uses = Counter(name for node in quantised.node for name in node.input)
+    for node in quantised.node:
+        parts = [sources.get(name) for name in node.input]
+        if node.op_type != "Conv" or len(parts) != 3 or None in parts:
+            continue
+        image, weight, bias = (part for part in parts if part is not None)
+        if uses[node.input[1]] > 1 or uses[weight.input[0]] > 1:
+            continue  # convolutions with common weights need common scales
+        before = convolutions[node.name]
+        exact, shift = (numpy_helper.to_array(floats[name]).astype(np.float64) for name in before.input[1:])
+        groups = next((attribute.i for attribute in node.attribute if attribute.name == "group"), 1)
+        image_scale = float(numpy_helper.to_array(stored[image.input[1]]))
+        scales = weight_scales(exact, shift, image_scale, groups)
+        column = scales.reshape(-1, *[1] * (exact.ndim - 1))
+        rounded = np.round(exact / column)
+        shift = shift + _mean_output(exact - rounded * column, activations[before.input[0]].means, groups)
+        bias_scales = np.float32(image_scale) * scales
+        values = {weight.input[0]: rounded.astype(np.int8), weight.input[1]: scales, bias.input[1]: bias_scales}
+        values[bias.input[0]] = np.round(shift / bias_scales).astype(np.int32)
+        for name, value in values.items():
+            stored[name].CopyFrom(numpy_helper.from_array(value, name))
+
+
+def _mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> np.ndarray:
+    """float64 [C_out]: the convolution's output for an input that has the channel means everywhere."""
+    summed = weight.reshape(groups, -1, weight.shape[1], math.prod(weight.shape[2:])).sum(axis=3)
+    result: np.ndarray = (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()
+    return result

@@ -1,0 +1,208 @@
+"""Specifications of the models in the zoo.  To add a model, add a `ModelSpec` to `ZOO`.
+
+This module does not import torch, because nodes read specifications.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Literal
+
+import msgspec
+
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, SHARED_FORMS, parse_variant
+from drlctl.runtime.pictures import PictureSpec
+
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}")
+"""Valid names of models, which are also names of files."""
+
+
+class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """Settings of a network's training."""
+
+    epochs: int
+    """0: the network is used as the factory and `weights` make it."""
+    batch_size: int = 32
+    learning_rate: float = 4e-3
+    """Peak of a one-cycle schedule.  Source: Smith & Topin, arXiv:1708.07120."""
+    new_layers_factor: float = 1.0
+    """Factor on the learning rate of layers that are added to a pretrained network."""
+    max_shift_pixels: int = 4
+    """Augmentation: largest random shift of a picture in each direction."""
+    flip: bool = False
+    """Augmentation: pictures are mirrored left to right at random.  Useful for photographs, but not for digits or letters."""
+    photographs: bool = False
+    """Augmentation for photographs in place of shifts: random parts, resized, with other brightness and contrast.  They are smaller than
+    the whole pictures if the network allows that.  This saves work, and the accuracy on whole pictures is as high.
+    Source: Touvron et al., "Fixing the train-test resolution discrepancy", NeurIPS 2019."""
+    label_smoothing: float = 0.0
+    """Share of each label that is spread over all classes.  Source: Szegedy et al., arXiv:1512.00567, section 7."""
+    frozen_share: float = 0.0
+    """Share of the network's FLOPs, from the input on, in layers that are not trained."""
+    seed: int = 0
+
+
+class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The specification of a model: network, data set, cuts and variants."""
+
+    name: str
+    factory: str = ""
+    """`package.module:factory`, a callable that returns a torch `nn.Module`."""
+    weights: str = ""
+    """File in the cache with parameters for the factory's network (safetensors).  Its name is its SHA-256."""
+    graph: str = ""
+    """ONNX file in the cache, in place of a factory.  Its name is its SHA-256."""
+    arguments: dict[str, Any] = {}
+    """Keyword arguments of the factory, as JSON values."""
+    input: TensorSpec
+    """Shape and dtype of the input, with a batch of one."""
+    input_name: str = ""
+    """Name of the input.  A factory's network gets it as this keyword argument.  Empty: by position."""
+    variants: tuple[str, ...]
+    example: str = ""
+    """File in the cache with inputs (npz), for a model without a data set.  Empty: inputs are random."""
+    further_inputs: dict[str, TensorSpec] = {}
+    """Name -> shape and dtype, for networks with several inputs, such as a mask.  The names are those of the ONNX graph's inputs, or of
+    keyword arguments of `forward`."""
+    own_inputs: tuple[TensorType, ...] = ()
+    """The inputs of a trained network that a user has added.  `input` and `further_inputs` are those of a typical request."""
+    own_outputs: tuple[TensorType, ...] = ()
+    has_exits: bool = False
+    """Whether the outputs of such a network are exits, the shallowest first."""
+    dataset: str = ""
+    """Name or path of the data set for training and accuracies, a folder or a file of arrays.  Empty: the model is not trained, and inputs
+    are random."""
+    labels: Literal["data", "network"] = "data"
+    """"network": the data have no labels, so the answers of the untouched network are used, and accuracy is agreement with it."""
+    answer: str = ""
+    """Kind of the network's answer (runtime/inference/quality.py).  Empty: classes, if it returns logits [1, C]."""
+    reading: Reading = Reading()
+    classes: tuple[str, ...] = ()
+    """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
+    pictures: PictureSpec | None = None
+    """Preparation of pictures.  None: they have the size of the input, and need no normalisation."""
+    sampling_rate_hz: int = 0
+    """Of sounds, for a network whose input is their samples.  0: the data are something else."""
+    standardises_sounds: bool = False
+    origins: dict[str, str] = {}
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    """These four are as in the manifest."""
+    fit: FitSpec = FitSpec(epochs=0)
+    """Settings of the training.  Without a data set they are the defaults for a user's own."""
+    exit_weights: tuple[float, ...] = ()
+    """Weight of each exit in the training loss.  Empty: 1 each."""
+    new_head: bool = False
+    """Whether an untrained layer for the classes of the data replaces the network's last one."""
+    num_exits: int = 0
+    """Number of early exits that are added to a network without any."""
+    scale_pixels: bool = False
+    """Whether the network needs floats in 0..1, so that uint8 pictures are scaled."""
+    flops_shares: dict[str, float] = {}
+    """Form -> share of the network's FLOPs that it keeps, if not the default."""
+    cuts: tuple[str, ...] = ()
+    """Submodules after which the network is cut.  Empty: cuts are chosen automatically."""
+    max_stages: int = 8
+    """Largest number of stages with automatic cuts.  A network with more exits has one stage for each exit."""
+    data_sha256: str = ""
+    """Hash of the data set's files, if it is a path."""
+    code_sha256: str = ""
+    """Hash of the code of a user's factory and its local imports."""
+
+    @property
+    def inputs(self) -> dict[str, TensorSpec]:
+        """All inputs by name."""
+        return {self.input_name or "input": self.input, **self.further_inputs}
+
+    @property
+    def has_labels(self) -> bool:
+        """Whether the data set has labels."""
+        return bool(self.dataset) and self.labels == "data"
+
+    @property
+    def is_trained_here(self) -> bool:
+        """Whether a network is trained for the model."""
+        return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != FORM_NAMES[0] for name in self.variants))
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether nodes run a user's network as it is, with its own inputs."""
+        return bool(self.own_inputs) and not self.is_trained_here
+
+    def __post_init__(self) -> None:
+        if NAME_PATTERN.fullmatch(self.name) is None:
+            raise InvalidConfig(
+                f"a model's name must have 1 to 64 letters, digits and . _ @ + -, and begin with a letter or digit; got {self.name!r}"
+            )
+        if bool(self.factory) == bool(self.graph) or (self.weights and self.graph):
+            raise InvalidConfig(f"{self.name}: a model needs a factory, with or without weights, or else an ONNX graph")
+        forms = [parse_variant(variant).form for variant in self.variants]
+        if not forms or len(set(self.variants)) != len(forms):
+            names = ", ".join(self.variants) or "none"
+            raise InvalidConfig(f"{self.name}: variants must have at least one name and none twice, got {names}")
+        if set(forms) != {FORM_NAMES[0]} and (not self.dataset or self.graph or self.labels == "network"):
+            raise InvalidConfig(
+                f"{self.name}: variants that are trained need a factory and labelled data, got {', '.join(self.variants)}; without them"
+                f" there are {', '.join(GRAPH_NAMES)}"
+            )
+        if self.dataset and self.fit.epochs and not (self.has_labels and self.factory):
+            raise InvalidConfig(f"{self.name}: only the network of a factory can be trained, on labelled data; use 0 epochs")
+        if self.dataset and not self.fit.epochs and "slim" in forms:
+            raise InvalidConfig(f"{self.name}: a slim variant is trained from scratch, so it needs epochs; use pruned instead")
+        if self.further_inputs and self.is_trained_here:
+            raise InvalidConfig(f"{self.name}: only a network with one input can be trained here, got {', '.join(self.inputs)}")
+        if len(self.own_outputs) > 1 and self.is_trained_here:
+            raise InvalidConfig(f"{self.name}: only a network with one output, or with --exits, can be trained here")
+        for form, share in self.flops_shares.items():
+            if form not in SHARED_FORMS or not 0 < share < 1:
+                raise InvalidConfig(
+                    f"{self.name}: flops_shares must have {' or '.join(SHARED_FORMS)} and a share between 0 and 1, got {form!r} and {share}"
+                )
+
+
+PICTURES = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
+"""Training settings for small pictures and data sets of about ten thousand of them."""
+TRANSFER = FitSpec(epochs=8, learning_rate=2e-3, new_layers_factor=5.0, flip=True, photographs=True, label_smoothing=0.1, frozen_share=0.5)
+"""Training settings for a pretrained network and photographs."""
+
+
+def _untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any) -> ModelSpec:
+    return ModelSpec(
+        name=name,
+        factory=f"drlctl.runtime.models.networks.{factory}",
+        arguments=arguments,
+        variants=("fp32",),
+        input=TensorSpec(shape=shape, dtype="float32"),
+        fit=PICTURES,
+    )
+
+
+ZOO: dict[str, ModelSpec] = {
+    "alexnet": _untrained("alexnet", "alexnet:alexnet", (1, 3, 32, 32)),
+    "digits-cnn": ModelSpec(
+        name="digits-cnn",
+        factory="drlctl.runtime.models.networks.digits:digits_cnn",
+        arguments={},
+        input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"),
+        variants=("fp32", "int8"),
+        dataset="digits",
+        fit=FitSpec(epochs=7, seed=1),
+        exit_weights=(0.3, 1.0, 1.0),
+        cuts=tuple(f"network.stages.{number}" for number in range(7)),
+    ),
+    "efficientnet-lite0": _untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
+    "efficientnet-lite1": _untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
+    "efficientnet-lite2": _untrained("efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2),
+    "generator": _untrained("generator", "generator:generator", (1, 100)),
+    "lstm": _untrained("lstm", "lstm:lstm", (1, 1, 32, 32)),
+    "mobilenet": _untrained("mobilenet", "mobilenet:mobilenet", (1, 3, 32, 32)),
+    "mobilenet-v2": _untrained("mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)),
+    "resnet": _untrained("resnet", "resnet:resnet", (1, 3, 32, 32)),
+    "resnet-small": msgspec.structs.replace(
+        _untrained("resnet-small", "plain:plain_resnet", (1, 1, 28, 28)), num_exits=2, exit_weights=(0.3, 0.6, 1.0)
+    ),
+}

@@ -1,0 +1,70 @@
+"""Tests of trained networks whose answers are no classes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from drlctl.runtime.artifacts.examples import load_examples, load_sample_results
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel
+from drlctl.runtime.inference.quality import MAX_VALUES
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.models.spec.variant_names import AddOptions
+from tests.runtime.models.answering_networks import unlabelled_pictures
+
+NETWORKS = "tests.runtime.models.answering_networks"
+
+
+@pytest.fixture
+def options(tmp_path: Path) -> AddOptions:
+    """Options for unlabelled pictures."""
+    return unlabelled_pictures(tmp_path / "pictures")
+
+
+@pytest.mark.parametrize(
+    ("factory", "settings", "kind", "shape", "dtype"),
+    [
+        ("Segmenter", Settings(answer="map"), "map", (64 * 64,), np.uint8),
+        ("Segmenter", Settings(), "tensors", (1, MAX_VALUES), np.float32),
+        ("Detector", Settings(boxes="detr"), "boxes", (6,), np.float32),
+        ("Embedder", Settings(answer="embedding"), "embedding", (1, 16), np.float32),
+        ("Embedder", Settings(), "class", (), np.int64),
+    ],
+)
+def test_answers_of_every_kind_have_a_quality(
+    factory: str, settings: Settings, kind: str, shape: tuple[int, ...], dtype: type, options: AddOptions, tmp_path: Path
+) -> None:
+    """The fp32 network agrees with the untouched one, int8 mostly, and the references are small."""
+    spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
+    directory = build_spec(spec, tmp_path)
+    manifest, labels = load_manifest(directory), load_examples(directory, "test").labels
+    assert (manifest.answer, bool(manifest.classes)) == (kind, kind == "class")
+    assert (labels.shape[2 if kind == "boxes" else 1 :], labels.dtype) == (shape, dtype)
+    whole, quantised = (manifest.variants[name] for name in ("fp32", "int8"))
+    assert whole.accuracy["test"] == (1.0,)
+    assert whole.mean_score["test"] == pytest.approx((1.0,), abs=1e-5)
+    assert 0.6 < min(scores[0] for scores in quantised.mean_score.values()) < 1 or kind == "class"
+    assert load_sample_results(directory, "test", "int8").correct.mean() == quantised.accuracy["test"][0]
+
+
+@pytest.mark.parametrize(
+    ("factory", "answer", "error", "message"),
+    [
+        ("Embedder", "box", InvalidConfig, "boxes"),
+        ("Detector", "class", InvalidModel, "one tensor of logits"),
+        ("Embedder", "map", InvalidInput, "a map must have"),
+        ("Segmenter", "boxes", InvalidInput, "name the layout of a detector's answer with --boxes"),
+    ],
+)
+def test_a_kind_that_does_not_fit_is_refused(
+    factory: str, answer: str, error: type[DrlctlError], message: str, options: AddOptions, tmp_path: Path
+) -> None:
+    """The message has the expected shapes."""
+    with pytest.raises(error, match=message):
+        build_spec(add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=Settings(answer=answer))), tmp_path)
