@@ -1,1 +1,1 @@
-"""Evaluations of policies: episodes, records, summaries, figures and reports."""
+"""Experiments: run policies, summarise their results, and write reports."""

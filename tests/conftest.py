@@ -37,11 +37,11 @@ TIMED = (
 """Parts of the ids of tests with time limits for nodes or daemons.  They run one at a time."""
 LIVE = (
     *TIMED,
-    "drlctl/workflows/test_fit",
-    "drlctl/workflows/test_jobs_live",
-    "drlctl/workflows/test_levels",
+    "drlctl/workflows/jobs/test_fit",
+    "drlctl/workflows/jobs/test_jobs_live",
+    "drlctl/workflows/studies/test_levels",
     "drlctl/workflows/test_pipeline",
-    "drlctl/workflows/test_remote",
+    "drlctl/workflows/profiles/test_remote",
     "envs/live/test_training_job",
     "runtime/training/test_live",
 )

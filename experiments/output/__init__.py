@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Reports for the terminal and as files, and the style of their figures."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Results of runs: records of requests, metrics, statistics and run folders."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Run policies on a live or simulated system, and record their requests."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The studies. Each folder has the design, the results, the report and the figures of one."""

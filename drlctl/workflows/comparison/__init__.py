@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Compare offloading policies, live or simulated."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Run training jobs on the nodes."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Build, add, list and show models."""

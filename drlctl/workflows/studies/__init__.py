@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Run the studies that need live nodes."""

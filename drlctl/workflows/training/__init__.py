@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Train offloading policies, search their settings, and adapt them to a running system."""

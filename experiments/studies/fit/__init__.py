@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The study of training jobs: each architecture and each training technique, all else equal."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The study of the levels of edge intelligence: training and inference at each."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The comparison of offloading policies on the same requests."""

@@ -1,6 +1,6 @@
 """Experiments of papers, replayed in the simulator from the papers' own measurements.
 
-    experiments/replays/NAME/replay.toml --settings.py--> Replay --play.py--> Played --outcome.py--> tables and verdicts
+    papers/NAME/replay.toml --settings.py--> Replay --play.py--> Played --outcome.py--> tables and verdicts
 
 A replay is data: docs/how-to/replay-a-paper.md documents the format.
 """

@@ -14,7 +14,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidTable, unknown_name
 from drlctl.runtime.profiling.tables.cells import read_rows
 from drlctl.runtime.profiling.tables.config import TableConfig
 
-SHIPPED = Path(__file__).parents[1] / "replays"
+SHIPPED = Path(__file__).parent / "papers"
 FILE_NAME = "replay.toml"
 BlockNumber = int | str
 """A number, or a column in braces."""

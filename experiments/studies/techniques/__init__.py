@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The study of inference techniques: each off and on, on the same requests."""

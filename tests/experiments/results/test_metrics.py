@@ -17,7 +17,7 @@ from drlctl.runtime.files import encode_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
 
-OLD_RUN = Path(__file__).parent / "old_run"
+OLD_RUN = Path(__file__).parents[1] / "old_run"
 """A saved run on `worlds.toy_scenario`, with its summary."""
 
 

@@ -110,7 +110,7 @@ def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
         "while True:\n"
         "    writer.write([make_record(request_id=number)]); number += 1\n"
     )
-    process = subprocess.Popen([sys.executable, "-c", program, str(path)], cwd=Path(__file__).parents[2])
+    process = subprocess.Popen([sys.executable, "-c", program, str(path)], cwd=Path(__file__).parents[3])
     try:
         deadline_s = time.monotonic() + 30
         while (not path.exists() or path.stat().st_size < 20_000) and time.monotonic() < deadline_s:

@@ -35,7 +35,7 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "stripes").mkdir()
     part = stripes(200, 1)
     write_idx(tmp_path / "stripes", "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
-    return {"PYTHONPATH": str(Path(__file__).parents[3]), "DRLCTL_CACHE": str(tmp_path / "cache"), "PYTHONWARNINGS": "default"}
+    return {"PYTHONPATH": str(Path(__file__).parents[4]), "DRLCTL_CACHE": str(tmp_path / "cache"), "PYTHONWARNINGS": "default"}
 
 
 @pytest.mark.slow

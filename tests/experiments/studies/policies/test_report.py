@@ -187,7 +187,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
         "try:\n    import drlctl.experiments.studies.policies.report\n"
         "except MissingExtra as exc:\n    print(exc)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[2], check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
     assert "pip install 'drlctl[report]'" in done.stdout
 
 
@@ -197,7 +197,7 @@ def test_playing_and_summing_up_need_no_extra() -> None:
         "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.table, drlctl.agents.runfolder\n"
         "print({'matplotlib', 'torch', 'stable_baselines3'} & set(sys.modules))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[2], check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
     assert done.stdout.strip() == "set()"
 
 
