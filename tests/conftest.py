@@ -8,10 +8,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from _pytest.runner import runtestprotocol
 from hypothesis import settings
-from xdist.remote import Producer
-from xdist.scheduler import LoadScopeScheduling
 
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
@@ -23,34 +20,8 @@ os.environ.pop("DRLCTL_MODELS", None)
 settings.register_profile("any host", deadline=None)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
 
-TIMED = (
-    "conformance/test_systems",
-    "drlctl/serving/test_daemon",
-    "drlctl/system/test_client",
-    "drlctl/system/test_own_models",
-    "drlctl/system/test_right_answers",
-    "drlctl/system/test_up",
-    "envs/live/test_system",
-    "envs/test_live_loading",
-    "runtime/node/test_live",
-)
-"""Parts of the ids of tests with time limits for nodes or daemons.  They run one at a time."""
-LIVE = (
-    *TIMED,
-    "drlctl/workflows/jobs/test_fit",
-    "drlctl/workflows/jobs/test_jobs_live",
-    "drlctl/workflows/studies/test_levels",
-    "drlctl/workflows/test_pipeline",
-    "drlctl/workflows/profiles/test_remote",
-    "envs/live/test_training_job",
-    "runtime/training/test_live",
-)
-"""Parts of the ids of tests that can fail because of steal time, and are then repeated."""
-MAX_ATTEMPTS = 3
-ATTEMPTS = "attempts"
-TIMED_SCOPE = "timed"
-SHARING = "runtime/training/test_live"
-"""Part of the ids of tests that share one set of nodes."""
+MAX_REPEATS = 2
+STEAL = pytest.StashKey[StealMeter]()
 
 
 def pytest_configure() -> None:
@@ -70,57 +41,33 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         ensure_model("digits-cnn")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Add what follows from a test's markers.  Tests of one group run in one process, one after the other."""
+    if item.get_closest_marker("timed"):
+        item.add_marker(pytest.mark.live)
+        item.add_marker(pytest.mark.xdist_group("timed"))
+    if item.get_closest_marker("live"):
+        item.add_marker(pytest.mark.flaky(reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())))
+    if not item.get_closest_marker("xdist_group"):
+        item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the slow scopes first, so that the two processes finish at about the same time."""
-    slow = {scope_of(item.nodeid) for item in items if item.get_closest_marker("slow")} - {TIMED_SCOPE}
-    items.sort(key=lambda item: (scope_of(item.nodeid) != TIMED_SCOPE, scope_of(item.nodeid) not in slow))
+    """Start the long groups first, so that all processes finish at about the same time."""
+    long = {group_of(item) for item in items if item.get_closest_marker("slow") or item.get_closest_marker("live")}
+    items.sort(key=lambda item: (group_of(item) != "timed", group_of(item) not in long))
 
 
-def scope_of(nodeid: str) -> str:
-    """The group of tests that runs in one process: tests with time limits, tests that share nodes, or the tests of one file."""
-    if any(part in nodeid for part in TIMED):
-        return TIMED_SCOPE
-    return SHARING if SHARING in nodeid else nodeid.partition("::")[0]
-
-
-class ByScope(LoadScopeScheduling):
-    """Distributes tests by `scope_of`.  xdist's own groups change node ids, which pytest 9.2 does not allow."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return scope_of(nodeid)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByScope:
-    """Use `ByScope` in the order of `pytest_collection_modifyitems`."""
-    config.option.loadscopereorder = False
-    return ByScope(config, log)
+def group_of(item: pytest.Item) -> str:
+    """The name of a test's group."""
+    return next(item.iter_markers("xdist_group")).args[0]
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool | None:
-    """Repeat a failed live test if there was much steal time."""
-    if not any(part in item.nodeid for part in LIVE):
-        return None
-    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    for attempt in range(1, MAX_ATTEMPTS + 1):
-        meter = StealMeter()
-        reports = runtestprotocol(item, nextitem=nextitem, log=False)
-        if attempt == MAX_ATTEMPTS or not (any(report.failed for report in reports) and is_disturbed(meter.fraction())):
-            break
-        item._initrequest()  # reset the fixtures
-    for report in reports:
-        report.user_properties.append((ATTEMPTS, attempt))
-        item.ihook.pytest_runtest_logreport(report=report)
-    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
-    return True
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the tests that passed only after a repetition."""
-    for report in terminalreporter.stats.get("passed", []):
-        if dict(report.user_properties).get(ATTEMPTS, 1) > 1:
-            terminalreporter.write_line(f"repeated because of steal time: {report.nodeid}")
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Measure the steal time during each attempt at a live test."""
+    if item.get_closest_marker("live"):
+        item.stash[STEAL] = StealMeter()
 
 
 @pytest.fixture(scope="session")

@@ -24,6 +24,8 @@ from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.busy import busy_scenario
 
+pytestmark = pytest.mark.timed
+
 SLACK_S = 0.5
 """Longest time from a request's deadline to its outcome, on a busy host."""
 STALLED_SLACK_S = 5.0

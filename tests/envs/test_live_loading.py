@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.segments import files_of, segments_of
 from drlctl.runtime.profiling.loading import measure_loading
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.timed
 
 NUM_REQUESTS, RATE_PER_S = 10, 1.0
 TWICE_THE_DELAY_S = 2 * LINK.delay_s

@@ -30,6 +30,8 @@ from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.drlctl.processes import ANSWER_LIMIT_S, Asker, DaemonProcess, asker, daemon, numbered, until
 from tests.envs.profiles import make_observation
 
+pytestmark = pytest.mark.timed
+
 MAX_RESIDENT_BYTES = 100 * 1024**2
 
 

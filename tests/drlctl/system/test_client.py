@@ -14,7 +14,7 @@ from drlctl.system.client import Client
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.system.test_up import up
 
-pytestmark = pytest.mark.slow  # it builds a model and starts nodes
+pytestmark = pytest.mark.timed
 
 SCENARIO = """
 name = "texts"

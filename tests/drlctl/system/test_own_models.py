@@ -41,7 +41,7 @@ from tests.drlctl.system.test_profiles import MINE
 from tests.runtime.live_helpers import wait_for_all_tiers
 from tests.runtime.node.test_process import serving
 
-pytestmark = pytest.mark.slow  # it builds models and starts nodes
+pytestmark = pytest.mark.timed
 
 CLASSES = ("red", "green", "blue")
 INPUTS = np.tile(np.eye(3, dtype=np.float32), (10, 1))

@@ -20,7 +20,7 @@ from tests.runtime.live_helpers import wait_for_all_tiers
 from tests.runtime.models.onnx_files import COLOURS, EYE, arrays, paint, write
 from tests.runtime.node.test_process import serving
 
-pytestmark = pytest.mark.slow  # it builds models and starts nodes
+pytestmark = pytest.mark.timed
 
 
 @contextmanager

@@ -30,6 +30,8 @@ from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ANSWER_LIMIT_S, ENVIRONMENT, START_LIMIT_S, daemon, run_cli, until
 from tests.envs.profiles import make_profile
 
+pytestmark = pytest.mark.timed
+
 SCENARIO = """
 name = "real"
 model = "digits-cnn"

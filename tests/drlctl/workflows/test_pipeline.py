@@ -10,6 +10,8 @@ import pytest
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import run_cli
 
+pytestmark = pytest.mark.live
+
 SCENARIO = """
 name = "small"
 model = "digits-cnn"

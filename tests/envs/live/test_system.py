@@ -31,6 +31,8 @@ from drlctl.runtime.messages import Decision, FitJob, Outcome, Submit, TauSpec
 from drlctl.runtime.profiling.inspection import profile_difficulty
 from tests.envs.profiles import looking
 
+pytestmark = pytest.mark.timed
+
 
 def short(num_requests: int = 12, rate_per_s: float = 60.0) -> Scenario:
     """The congested scenario with few requests."""

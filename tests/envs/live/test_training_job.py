@@ -25,6 +25,8 @@ from drlctl.runtime.profiling.profile import Profile
 from tests.envs.jobs import measured
 from tests.envs.simulation.vectorised.test_job import JOB
 
+pytestmark = pytest.mark.live
+
 FIT = FitJob(
     name="beside",
     network=NetworkSpec(arguments={"width": 0.5}),

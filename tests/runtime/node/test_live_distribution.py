@@ -23,7 +23,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.timed
 
 TOPOLOGY = Topology(telemetry_period_s=0.05, peer_timeout_s=0.5, distribute=True)
 SLOW_WAN = LinkConfig(rate=ConstantRate(bytes_per_s=1e5), down_rate=ConstantRate(bytes_per_s=1e5))

@@ -15,6 +15,8 @@ from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import config, serving
 
+pytestmark = pytest.mark.timed
+
 
 def test_a_key_opens_what_its_role_needs(digits_model: Path, images: np.ndarray, tmp_path: Path) -> None:
     """A client gets answers, but occupies no node with measurements.  After its revocation it gets nothing."""

@@ -25,6 +25,8 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
 
+pytestmark = pytest.mark.timed
+
 TOPOLOGY = Topology(telemetry_period_s=0.05, peer_timeout_s=0.4)
 SLACK_S = 0.5
 """Tolerance for deadlines on a busy test machine."""

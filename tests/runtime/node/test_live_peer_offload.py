@@ -22,7 +22,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.timed
 
 JOB_S = 0.04
 """EMULATED time of the whole model on an edge."""

@@ -20,7 +20,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
 
-pytestmark = pytest.mark.slow  # it starts nodes
+pytestmark = pytest.mark.timed
 
 
 @pytest.fixture(scope="module")

@@ -23,6 +23,8 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
 
+pytestmark = pytest.mark.timed
+
 MAX_DISTANCE = 16
 TOPOLOGY = Topology(
     device=TierConfig(cache=CacheConfig(max_distance=MAX_DISTANCE), filter=FilterConfig(threshold=4.0, max_age_s=600.0)),

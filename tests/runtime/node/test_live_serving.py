@@ -22,7 +22,7 @@ from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.timed
 
 WAIT_S = 30.0
 BATCH = 4

@@ -23,6 +23,8 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
 
+pytestmark = pytest.mark.timed
+
 TOPOLOGY = Topology(telemetry_period_s=0.05)
 NUM_IMAGES = 12
 LOSSLESS = [name for name in CODECS if name.startswith("identity")]

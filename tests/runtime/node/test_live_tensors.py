@@ -21,7 +21,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
 
-pytestmark = pytest.mark.slow  # it exports a network and starts nodes
+pytestmark = pytest.mark.timed
 
 
 class Detector(nn.Module):

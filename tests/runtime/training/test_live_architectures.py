@@ -17,6 +17,8 @@ from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.trainer import make_job_network
 from tests.runtime.training.live import open_session
 
+pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
+
 JOB = FitJob(
     name="live",
     network=NetworkSpec(

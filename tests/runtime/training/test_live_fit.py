@@ -13,6 +13,8 @@ from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, Netw
 from drlctl.runtime.node.launch import RunningNodes
 from tests.runtime.training.live import open_session
 
+pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
+
 JOB = FitJob(
     name="live",
     network=NetworkSpec(arguments={"width": 0.5, "pool": 2}),

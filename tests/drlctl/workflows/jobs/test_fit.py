@@ -24,6 +24,8 @@ from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 
+pytestmark = pytest.mark.live
+
 SCENARIO = """
 name = "bare"
 [fit]

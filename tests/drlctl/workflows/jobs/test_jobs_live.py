@@ -30,6 +30,8 @@ from drlctl.workflows.jobs.fitting import run_jobs
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
 
+pytestmark = pytest.mark.live
+
 JOB = FitJob(
     name="one",
     network=NetworkSpec(factory="drlctl.runtime.models.networks.compact:compact_mlp", arguments={"hidden_size": 16}),

@@ -34,6 +34,8 @@ from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
 from tests.runtime.node.test_process import config, serving
 
+pytestmark = pytest.mark.live
+
 SCENARIO = """
 extends = "congested"
 queue_factors = [1, 1, 1]

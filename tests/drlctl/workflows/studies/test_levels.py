@@ -16,6 +16,8 @@ from drlctl.runtime.training.export import check_servable
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.studies.level_serving import serve_levels
 
+pytestmark = pytest.mark.live
+
 LINK = LinkConfig(rate=ConstantRate(bytes_per_s=20e6), down_rate=ConstantRate(bytes_per_s=20e6))
 
 
