@@ -4,6 +4,6 @@ A policy maps an observation to a decision (`policy.py`); `heuristics/greedy.py`
 
     scenario, profile = drlctl.envs.make.resolve("congested", None)
     result = drlctl.agents.training.train(scenario, profile, out_dir=Path("runs/mine"))    # writes runs/mine/bundle
-    bundle = drlctl.agents.bundle.load_bundle(result.bundle_path)
-    decision = drlctl.agents.learned.BundlePolicy(bundle).decide(observation)
+    bundle = drlctl.agents.learned.bundle.load_bundle(result.bundle_path)
+    decision = drlctl.agents.learned.policy.BundlePolicy(bundle).decide(observation)
 """

@@ -13,12 +13,12 @@ import argparse
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from drlctl.agents.bundle import load_bundle
-from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.selection import Static
-from drlctl.agents.queue_factors import with_queue_factors
-from drlctl.agents.tuned import TUNED, fixed_costs
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.rules import TUNED, fixed_costs
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import resolve
 from drlctl.experiments.running.evaluate import for_evaluation

@@ -16,8 +16,8 @@ import numpy as np
 import psutil
 
 from benchmarks.echo import Echo
-from drlctl.agents.bundle import Bundle, BundleManifest, Provenance, save_bundle
-from drlctl.agents.network import NetworkShape
+from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, save_bundle
+from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
@@ -27,7 +27,7 @@ from drlctl.runtime.node.launch import Process
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
-from drlctl.serving.controller import Controller, prepare
+from drlctl.serving.controller.decisions import Controller, prepare
 
 ROUNDS, REPEATS = 20, 200
 HIDDEN_SIZE = 48

@@ -14,11 +14,11 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.evaluation import HeldOut
 from drlctl.agents.heuristics.generalist import Generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
-from drlctl.agents.queue_factors import with_queue_factors
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.pairing import Pair, pair
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.stats import saving_interval

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.agents.bundle import Bundle
-from drlctl.agents.eval_callback import network_chooser
-from drlctl.agents.evaluation import Chooser, split_actions
-from drlctl.agents.training import train
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.training.eval_callback import network_chooser
+from drlctl.agents.training.train import train
+from drlctl.agents.tuning.held_out import Chooser, split_actions
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder, Features

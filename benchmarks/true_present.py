@@ -17,9 +17,9 @@ import numpy as np
 
 from benchmarks.baselines import SCENARIOS
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned import BundlePolicy
-from drlctl.agents.queue_factors import with_queue_factors
-from drlctl.agents.training import train
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.training.train import train
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState

@@ -22,7 +22,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from drlctl.agents.vecenv import make_sb3_vec
+    from drlctl.agents.wrappers.vecenv import make_sb3_vec
 
 __version__ = "0.1.0"
 
@@ -36,7 +36,7 @@ def __getattr__(name: str) -> Any:
     """Import `make_sb3_vec` when it is first used, because stable-baselines3 takes seconds."""
     if name != "make_sb3_vec":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from drlctl.agents.vecenv import make_sb3_vec
+    from drlctl.agents.wrappers.vecenv import make_sb3_vec
 
     return make_sb3_vec
 

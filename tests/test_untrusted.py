@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import tomli_w
 
-from drlctl.agents.bundle import load_bundle, save_bundle
+from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore

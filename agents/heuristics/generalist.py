@@ -1,6 +1,6 @@
 """The generalist: a learned policy that decides where nobody has trained one.
 
-It was trained in random worlds (agents/worlds.py) by `python -m drlctl.agents.generalist_training`, and its weights are installed with
+It was trained in random worlds (agents/training/worlds.py) by `python -m drlctl.agents.training.generalist`, and its weights are installed with
 drlctl.
 """
 
@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 from drlctl.agents.heuristics.queue_price import untuned
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.network import Float32, NetworkShape, ScoringNetwork, Weights
+from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
@@ -104,5 +104,5 @@ def _weights() -> dict[str, Float32]:
     arrays: dict[str, Float32] = load_file(WEIGHTS)
     found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
     if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):
-        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m drlctl.agents.generalist_training")
+        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m drlctl.agents.training.generalist")
     return arrays | {"output_weight": np.float32(SHRINKAGE) * arrays["output_weight"]}

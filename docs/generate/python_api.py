@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
-from drlctl.agents.bundle import load_bundle
-from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
-from drlctl.agents.training import train
-from drlctl.agents.vecenv import SB3VecEnv, make_sb3_vec
+from drlctl.agents.training.train import train
+from drlctl.agents.wrappers.vecenv import SB3VecEnv, make_sb3_vec
 from drlctl.envs.make import make_live, make_live_devices, make_sim, make_sim_vec
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import load_scenario

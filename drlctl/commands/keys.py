@@ -110,7 +110,7 @@ def sign_command(
 
     `drlctl train` signs the policies that it writes, if there is a key.  A controller with keys refuses others.
     """
-    from drlctl.agents.bundle import load_bundle, save_bundle
+    from drlctl.agents.learned.bundle import load_bundle, save_bundle
     from drlctl.runtime.keys.keyring import Keyring, keys_dir
 
     save_bundle(load_bundle(bundle), bundle, Keyring(keys or keys_dir()).own)

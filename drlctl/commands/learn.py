@@ -11,7 +11,7 @@ from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument,
 from drlctl.console.completion import complete_bundle
 
 if TYPE_CHECKING:
-    from drlctl.serving.recorder import Recorded
+    from drlctl.serving.controller.recorder import Recorded
     from drlctl.workflows.training.learning import Learner
 
 PERIOD_S = 2.0
@@ -41,14 +41,14 @@ def command(
     import os
     import time
 
-    from drlctl.agents.bundle import load_bundle
+    from drlctl.agents.learned.bundle import load_bundle
     from drlctl.console.exit_codes import Terminated
     from drlctl.console.extras import require
     from drlctl.console.output import note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput
     from drlctl.runtime.keys.keyring import Keyring, own_key
-    from drlctl.serving.recorder import read_recorded
+    from drlctl.serving.controller.recorder import read_recorded
 
     chosen, trained, key = load_scenario(scenario), load_bundle(bundle), Keyring(keys).own if keys is not None else own_key()
     if keys is not None:

@@ -140,7 +140,7 @@ def _of_running_nodes(
     given: Scenario, source: Path, addresses: list[str], out: Path | None, *, insecure: bool, wide: bool, as_json: bool
 ) -> None:
     """Write and print the profile of running nodes, and write their scenario."""
-    from drlctl.agents.hardware import hardware_of
+    from drlctl.agents.learned.hardware import hardware_of
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
     from drlctl.experiments.output.terminal import Grid, print_grid

@@ -52,7 +52,7 @@ def command(
     from drlctl.console.output import print_line
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.daemon import Daemon, DaemonConfig
+    from drlctl.serving.controller.daemon import Daemon, DaemonConfig
 
     configure(verbose=verbose)
     config = DaemonConfig(

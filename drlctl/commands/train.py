@@ -66,15 +66,15 @@ def command(
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
     A model without a profile is measured first.
     """
-    from drlctl.agents.configs import config_of
+    from drlctl.agents.training.configs import config_of
     from drlctl.console.extras import require
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.scenario import load_scenario
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", *(["tensorboard"] if tensorboard else []), *(["ray"] if ray else []))
-    from drlctl.agents.hardware import hardware_of
-    from drlctl.agents.queue_factors import with_queue_factors
+    from drlctl.agents.learned.hardware import hardware_of
+    from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import not_trained_on, training_notice
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, has_result, train_seeds

@@ -46,14 +46,14 @@ def command(
 
     Settings that --set gives are kept.  The first trial has the default settings.  Run the same command again for more trials.
     """
-    from drlctl.agents.configs import config_of
+    from drlctl.agents.training.configs import config_of
     from drlctl.console.extras import require
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.scenario import load_scenario
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", "tune", *(["ray"] if ray else []))
-    from drlctl.agents.queue_factors import with_queue_factors
+    from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.training.policy_training import Training

@@ -47,14 +47,14 @@ def command(
     `drlctl infer` finds them, and a live page shows them.  When they are ready, their addresses are printed as one JSON line, unless
     stdout is a terminal.
     """
-    from drlctl.agents.bundle import load_bundle
+    from drlctl.agents.learned.bundle import load_bundle
     from drlctl.console.output import ProgressLine, note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.artifacts.manifest import load_manifest
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.models.build import ensure_model
-    from drlctl.serving.served import served_bundle
+    from drlctl.serving.controller.served import served_bundle
     from drlctl.system.cluster import cost_model_file, published_system
     from drlctl.system.monitor import Watch, job_line, until_stopped
     from drlctl.system.profiles import find_pair

@@ -20,7 +20,7 @@ def complete_policy(incomplete: str) -> list[str]:
     from importlib.metadata import entry_points
 
     from drlctl.agents.heuristics import HEURISTICS
-    from drlctl.agents.tuned import TUNED
+    from drlctl.agents.tuning.rules import TUNED
 
     installed = (point.name for point in entry_points(group="drlctl.policies"))
     return _beginning(incomplete, [*sorted((*HEURISTICS, *TUNED)), "learned", *installed])

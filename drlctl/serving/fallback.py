@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.bundle import load_bundle
+from drlctl.agents.learned.bundle import load_bundle
 from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.artifacts.manifest import Manifest

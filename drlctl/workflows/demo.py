@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.queue_factors import with_queue_factors
-from drlctl.agents.training import TrainResult, train
+from drlctl.agents.training.train import TrainResult, train
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import training_notice, training_steps

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from drlctl.agents.runfolder import CurvePoint
+from drlctl.agents.training.folder import CurvePoint
 from drlctl.experiments.output.palette import DASHES, GRID, INK, OTHER_DASHES, PAPER, SOFT, policy_colour
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import Summary

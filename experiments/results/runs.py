@@ -5,7 +5,7 @@ scenario.toml           the scenario with all defaults
 profile.json            measurements of the model and the nodes
 records.jsonl           one line per request and policy
 simulated.jsonl         the same policies and seeds in the simulator
-training/               the training of the learned policy, if it was trained in this run (agents/runfolder.py)
+training/               the training of the learned policy, if it was trained in this run (agents/training/folder.py)
 jobs.json               the training jobs of `drlctl fit`, in order
 rounds.jsonl, nodes/    of training jobs: one line per round, and the state of each node
 summary.json            all figures, computed from the records

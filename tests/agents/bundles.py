@@ -6,8 +6,8 @@ from functools import lru_cache
 
 import numpy as np
 
-from drlctl.agents.bundle import Bundle, BundleManifest, Provenance
-from drlctl.agents.network import NetworkShape
+from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
+from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.runtime.messages import Decision, LinkView, NodeView, Observation
 from tests.agents.bundles import cost_models, make_bundle, record_observations

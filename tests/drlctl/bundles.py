@@ -8,8 +8,8 @@ from functools import lru_cache
 import msgspec
 import numpy as np
 
-from drlctl.agents.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
-from drlctl.agents.network import NetworkShape
+from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
+from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_size

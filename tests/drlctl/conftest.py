@@ -12,7 +12,7 @@ from typing import Protocol
 import pytest
 from typer.testing import CliRunner
 
-from drlctl.agents.bundle import save_bundle
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.cli import app
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker, DaemonProcess, asker, daemon

@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 
-from drlctl.agents.bundle import Bundle, load_bundle
-from drlctl.agents.hardware import hardware_of
 from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned import BundlePolicy
+from drlctl.agents.learned.bundle import Bundle, load_bundle
+from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
-from drlctl.agents.tuned import TUNED
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
@@ -31,8 +31,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.serving.controller.served import served_bundle
 from drlctl.serving.fallback import save_cost_model
-from drlctl.serving.served import served_bundle
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.system.remote import RemoteNodes
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules

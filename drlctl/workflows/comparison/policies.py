@@ -13,10 +13,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from drlctl.agents.bundle import Bundle, load_bundle
 from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.policy import Policy
-from drlctl.agents.tuned import TUNED
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.running.rollout import RemotePolicy, WithTau

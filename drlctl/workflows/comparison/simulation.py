@@ -7,11 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.bundle import Bundle, load_bundle
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned import BundlePolicy
-from drlctl.agents.tuned import TUNED
+from drlctl.agents.learned.bundle import Bundle, load_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
@@ -38,7 +38,7 @@ from drlctl.workflows.spread import Part, spread
 REFERENCES = ("queue-price-tuned", "greedy")
 """The best rules, with which the others are compared."""
 CLAIRVOYANT = "clairvoyant"
-"""Name of the bound (agents/clairvoyant.py).  As the reference, it makes the differences regrets."""
+"""Name of the bound (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
 EPISODES_PER_PART = 50
 """Number of episodes that a worker of a Ray cluster simulates together."""
 

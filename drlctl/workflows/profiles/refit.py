@@ -19,8 +19,8 @@ from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate
+from drlctl.serving.controller.recorder import Recorded
 from drlctl.serving.drift import LINK_AGE_S, MIN_SAMPLES
-from drlctl.serving.recorder import Recorded
 
 MAD_TO_SIGMA = 1.4826
 """Standard deviation of a normal distribution over its median absolute deviation."""

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.bundle import Bundle, save_bundle
-from drlctl.agents.queue_factors import with_queue_factors
-from drlctl.agents.training import train
+from drlctl.agents.learned.bundle import Bundle, save_bundle
+from drlctl.agents.training.train import train
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
 from drlctl.envs.simulation.supported import training_steps
@@ -23,8 +23,8 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
-from drlctl.serving.controller import check_refitted
-from drlctl.serving.recorder import CANDIDATE_NAME, Recorded
+from drlctl.serving.controller.decisions import check_refitted
+from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorded
 from drlctl.workflows.profiles.refit import refit
 from drlctl.workflows.training.progress import training_progress
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.agents.runfolder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
-from drlctl.agents.training import train
+from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
+from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import training_steps
 from drlctl.experiments.output.terminal import Grid

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from drlctl.agents.training import CurvePoint
+from drlctl.agents.training.train import CurvePoint
 from drlctl.runtime.progress import Progress
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.bundle import MANIFEST_NAME
-from drlctl.agents.runfolder import BUNDLE_NAME, CURVE_NAME, read_curve
+from drlctl.agents.learned.bundle import MANIFEST_NAME
+from drlctl.agents.training.folder import BUNDLE_NAME, CURVE_NAME, read_curve
 from drlctl.envs.objective import Objective
 from drlctl.experiments.output import page
 from drlctl.experiments.output.style import COLUMN_INCHES

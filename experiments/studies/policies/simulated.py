@@ -14,9 +14,9 @@ from typing import Any, cast
 import msgspec
 import numpy as np
 
-from drlctl.agents.clairvoyant import clairvoyant_actions
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy
-from drlctl.agents.queue_factors import with_queue_factors
+from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.objective import JobProgress, Objective, OutcomeQuantities, Quantities, job_price, price
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario

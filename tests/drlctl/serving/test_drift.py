@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.messages import Decided, DeviceReport, LinkView, NodeTelemetry, Observation
+from drlctl.serving.controller.page.explanation import explain
+from drlctl.serving.controller.page.snapshot import snapshot
+from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
-from drlctl.serving.page.explanation import explain
-from drlctl.serving.page.snapshot import snapshot
-from drlctl.serving.supervisor import SILENT_S, Supervisor
 from tests.drlctl.serving.world import World, device_of, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 

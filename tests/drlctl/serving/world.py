@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from drlctl.agents.bundle import Bundle
+from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
@@ -18,10 +18,10 @@ from drlctl.runtime.messages import TIERS, Breakdown, Decided, DeviceReport, End
 from drlctl.runtime.protocol.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.serving.controller import prepare
-from drlctl.serving.metrics import Metrics
-from drlctl.serving.recorder import Recorder
-from drlctl.serving.supervisor import Supervisor
+from drlctl.serving.controller.decisions import prepare
+from drlctl.serving.controller.metrics import Metrics
+from drlctl.serving.controller.recorder import Recorder
+from drlctl.serving.controller.supervisor import Supervisor
 from tests.drlctl.bundles import make_bundle
 from tests.envs.profiles import make_observation, make_profile
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.agents.bundle import save_bundle
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from PIL import Image
 
-from drlctl.agents.bundle import save_bundle
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest

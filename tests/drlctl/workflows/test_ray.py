@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.agents.configs import PPOConfig
-from drlctl.agents.runfolder import CURVE_NAME, read_curve
+from drlctl.agents.training.configs import PPOConfig
+from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.training.policy_training import Trained, Training, train_part

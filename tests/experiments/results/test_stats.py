@@ -7,8 +7,8 @@ import math
 import numpy as np
 import pytest
 
-from drlctl.agents.evaluation import HeldOut, choose_always
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.tuning.held_out import HeldOut, choose_always
 from drlctl.envs.make import resolve
 from drlctl.experiments.results.stats import (
     Estimate,

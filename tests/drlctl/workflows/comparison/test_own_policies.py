@@ -15,7 +15,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decided
-from drlctl.serving.controller import Controller, prepare_policy
+from drlctl.serving.controller.decisions import Controller, prepare_policy
 from drlctl.workflows.comparison import own_policies
 from drlctl.workflows.comparison.own_policies import import_policies, served_policy
 from tests.envs.profiles import make_observation

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.tuned import TUNED
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.job_config import decided_tau
 from drlctl.envs.scenario import load_scenario

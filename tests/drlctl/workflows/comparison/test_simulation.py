@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.agents.bundle import save_bundle
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.tuned import TUNED
+from drlctl.agents.learned.bundle import save_bundle
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.make import resolve
 from drlctl.experiments.studies.policies.simulated import SimulatedSummary
 from drlctl.runtime.errors import InvalidInput

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.bundle import load_bundle
-from drlctl.agents.hardware import hardware_of
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.hardware import hardware_of
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.envs.simulation import calibration

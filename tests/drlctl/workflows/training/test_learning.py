@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.bundle import save_bundle
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
 from drlctl.runtime.transport.frames import to_frames
-from drlctl.serving import recorder
-from drlctl.serving.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
+from drlctl.serving.controller import recorder
+from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
 from drlctl.system.status import status_of
 from drlctl.workflows.profiles.refit import mean_rate_per_s, refit
 from drlctl.workflows.training.learning import Learner, Schedule

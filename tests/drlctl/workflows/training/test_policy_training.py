@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.agents.bundle import load_bundle
-from drlctl.agents.configs import DQNConfig, NetworkConfig, PPOConfig, config_of
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.training.configs import DQNConfig, NetworkConfig, PPOConfig, config_of
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.progress import silent
 from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, seeds_table, train_seeds

@@ -194,7 +194,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (
-        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.table, drlctl.agents.runfolder\n"
+        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.table, drlctl.agents.training.folder\n"
         "print({'matplotlib', 'torch', 'stable_baselines3'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)

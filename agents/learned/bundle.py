@@ -1,0 +1,363 @@
+"""Policy bundles: trained policies as folders with `manifest.json`, `weights.safetensors`, and `signature.json` if signed.
+
+A bundle is data, and loading it runs no code.  The manifest contains the network's shape, the cost model of the candidate decisions
+(the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
+finiteness of the tensors, and raises InvalidBundle if any is wrong.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import stat
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load as parse_tensors
+from safetensors.numpy import save as pack_tensors
+
+from drlctl.agents.learned.hardware import Hardware
+from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
+from drlctl.agents.learned.signature import SIGNATURE_NAME, check_signature, sign
+from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.job_traits import JobTraits
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_size
+from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.job_config import JobConfig
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.files import open_regular, replace_directory
+from drlctl.runtime.keys.identity import OwnKey
+
+MANIFEST_NAME = "manifest.json"
+WEIGHTS_NAME = "weights.safetensors"
+BUNDLE_SCHEMA = 3
+TAU_PREFIX = "tau_"
+_OUTPUT = "output_weight"
+MAX_MANIFEST_BYTES = 4 << 20
+MAX_WEIGHTS_BYTES = 64 << 20
+SCHEMA_OF_DIGEST = {
+    "9da0a073928c166b": "1",
+    "114a5fe686da2e7e": "1+job",
+    "b2a9ed00246cd857": "1+loading",
+    "e3a67330a343d5ae": "1+loading+job",
+    "fcc154757aeaa310": "1+difficulty",
+    "e4123010497375b5": "1+difficulty+job",
+    "2f4697db4b4484bb": "1+difficulty+loading",
+    "967d9cab8a015c28": "1+difficulty+loading+job",
+}
+"""Some bundles name the features of version 1 by these digests.  Delete this table when that version ends."""
+
+
+class Provenance(msgspec.Struct, frozen=True, kw_only=True):
+    """The origin of a policy, with all that is needed to train it again."""
+
+    scenario: str
+    seed: int
+    timesteps: int
+    profile_digest: str
+    """SHA-256 of the profile's JSON."""
+    created_at: str
+    """ISO 8601, wall clock."""
+    versions: dict[str, str] = {}
+    """Package -> version."""
+    hardware: Hardware = Hardware()
+    """The machines and links that the policy was trained for."""
+
+
+class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The contents of a bundle except its weights."""
+
+    schema: int = BUNDLE_SCHEMA
+    algorithm: Literal["ppo", "dqn"]
+    network: NetworkShape
+    tau_network: NetworkShape | None = None
+    """Scores the values of tau in `cost_model.job.taus`; None if the policy decides no training job's tau."""
+    feature_schema: str
+    """The features that the network was trained on, from `schema_of`."""
+    catalogue_digest: str
+    cost_model: CostModel
+    """The cost model of the catalogue.  Its decision k is action k."""
+    provenance: Provenance
+    weights_sha256: str = ""
+    scores: dict[str, float] = {}
+    """Policy -> mean cost per request on the same held-out simulated episodes.  `learned` is this bundle's policy."""
+    digest: str = ""
+    """SHA-256 of this manifest with this field empty.  Only fields that are in the file count, so that later versions can add some."""
+
+    @property
+    def features(self) -> str:
+        """`feature_schema` as `schema_of` names it, also if the bundle has a digest there."""
+        return SCHEMA_OF_DIGEST.get(self.feature_schema, self.feature_schema)
+
+
+class Bundle(msgspec.Struct, frozen=True, kw_only=True):
+    """A verified bundle in memory."""
+
+    manifest: BundleManifest
+    arrays: dict[str, Float32]
+    """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
+    is_trusted: bool = False
+    """Whether it was signed with a trusted key."""
+
+    @property
+    def weights(self) -> Weights:
+        """The scorer of requests, from which another training can start."""
+        return Weights(self.manifest.network, self.arrays)
+
+    @property
+    def is_rule(self) -> bool:
+        """Whether the networks correct nothing, so that the bundle decides as the queue price of its cost model."""
+        return not any(array.any() for name, array in self.arrays.items() if name.endswith(_OUTPUT))
+
+    def as_rule(self) -> Bundle:
+        """The bundle without the corrections that its networks have learned."""
+        arrays = {name: np.zeros_like(array) if name.endswith(_OUTPUT) else array for name, array in self.arrays.items()}
+        return Bundle(manifest=self.manifest, arrays=arrays)
+
+    def network(self) -> ScoringNetwork:
+        """A new network with these weights.  Each thread needs its own."""
+        return ScoringNetwork(self.manifest.network, self.arrays)
+
+    def tau_network(self) -> ScoringNetwork | None:
+        """A new network that scores values of tau; None if the policy decides no tau."""
+        shape = self.manifest.tau_network
+        return (
+            ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.tensor_shapes()}) if shape is not None else None
+        )
+
+    def check_successor(self, other: Bundle) -> None:
+        """Raise InvalidBundle if this bundle is trusted, and `other`, which should replace it, is older or not trusted."""
+        before, after = self.manifest.provenance.created_at, other.manifest.provenance.created_at
+        if self.is_trusted and not other.is_trusted:
+            raise InvalidBundle("the bundle in use is signed with a trusted key, and the new one is not")
+        if self.is_trusted and after < before:
+            raise InvalidBundle(f"the new bundle is from {after or 'an unknown time'}, and the one in use is newer, from {before}")
+
+    def check_model(self, scenario: Scenario) -> None:
+        """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
+        trained = self.manifest.cost_model.model
+        if trained != scenario.model:
+            raise InvalidBundle(
+                f"this bundle is for model {trained!r}, the scenario uses model {scenario.model!r}: train one with"
+                f" `drlctl train {scenario.name}`"
+            )
+
+    def check_version(self, version: str) -> None:
+        """Raise InvalidBundle if the bundle was trained for another version of its model."""
+        trained = self.manifest.cost_model
+        if not trained.fits_version(version):
+            raise InvalidBundle(
+                f"the bundle was trained for version {trained.model_version} of {trained.model!r}, got version {version}; train a bundle"
+                f" with `drlctl train --model {trained.model}`, or add the folder of that version with `drlctl models add FOLDER`"
+            )
+
+    def check_built(self, manifest: Manifest) -> None:
+        """Raise InvalidBundle unless the bundle was trained for this build of its model."""
+        self.check_version(manifest.version)
+        self.check_exits(manifest.exit_ends)
+
+    def check_decides(self, cost_model: CostModel) -> None:
+        """Raise InvalidBundle if the bundle cannot decide in the scenario of this cost model."""
+        self.check_difficulty(cost_model)
+        self.check_taus(cost_model.job)
+        self.check_features(cost_model)
+        self.check_exits(cost_model.exit_ends)
+
+    def check_exits(self, exit_ends: tuple[int, ...]) -> None:
+        """Raise InvalidBundle unless the model's exits are after as many stages as in the bundle's training."""
+        trained = self.manifest.cost_model.exit_ends
+        if trained != exit_ends:
+            raise InvalidBundle(
+                f"the bundle was trained for a model with exits after {list(trained)} stages, but {self.manifest.cost_model.model!r} was"
+                f" built again and has them after {list(exit_ends)}; train a bundle for it"
+            )
+
+    def check_catalogue(self, digest: str) -> None:
+        """Raise InvalidBundle unless the bundle was trained for the catalogue with this digest."""
+        if digest != self.manifest.catalogue_digest:
+            raise InvalidBundle(
+                f"the bundle was trained for catalogue {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
+                "because the model, topology or objective differs; train a bundle for this scenario"
+            )
+
+    def check_difficulty(self, cost_model: CostModel) -> None:
+        """Raise InvalidBundle unless observations predict errors for the same exits as in the bundle's training."""
+        trained, given = (tuple((exit.variant, exit.exit) for exit in each.difficulty) for each in (self.manifest.cost_model, cost_model))
+        if trained != given:
+            raise InvalidBundle(
+                f"the bundle was trained with error predictions for {_exits(trained)}, got predictions for {_exits(given)},"
+                " because the profile or techniques.difficulty differs; train a bundle for this scenario"
+            )
+
+    def check_features(self, cost_model: CostModel) -> None:
+        """Raise InvalidBundle unless the bundle's network was trained on the features that this cost model has."""
+        trained, given = self.manifest.features, schema_of(cost_model)
+        if trained != given:
+            raise InvalidBundle(
+                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand,"
+                " runs a training job, or predicts errors from inputs; train a bundle for this scenario"
+            )
+
+    def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
+        """Warnings, a line each, about another scenario name or other objective weights than in training.  The bundle still works."""
+        origin, trained, given = self.manifest.provenance.scenario, self.manifest.cost_model.objective, cost_model.objective
+        lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"] if origin != scenario else []
+        for name in given.__struct_fields__:
+            before, now = getattr(trained, name), getattr(given, name)
+            if before != now:
+                lines.append(f"the bundle was trained for objective.{name} = {before:g}, here it is {now:g}")
+        return lines
+
+    def check_taus(self, job: JobTraits | JobConfig | None) -> None:
+        """Raise InvalidBundle unless the bundle was trained with this job's values of tau, or without a job if there is none."""
+        trained, offered = (each.taus if each is not None else () for each in (self.manifest.cost_model.job, job))
+        if trained != offered:
+            raise InvalidBundle(
+                f"the bundle was trained to decide {_taus(trained)}, this scenario needs {_taus(offered)}; train a bundle for this scenario"
+            )
+
+
+def _taus(taus: tuple[int, ...]) -> str:
+    return f"tau among {', '.join(map(str, taus))}" if taus else "no tau"
+
+
+def _exits(targets: tuple[tuple[str, int], ...]) -> str:
+    return ", ".join(f"{variant} exit {exit}" for variant, exit in targets) or "no exit"
+
+
+def save_bundle(bundle: Bundle, path: Path, key: OwnKey | None = None) -> Bundle:
+    """Write a bundle atomically, signed with `key`, if given, and return it with its digests filled in.
+
+    Raises OSError and leaves the old bundle intact when writing fails.
+    """
+    weights = pack_tensors(dict(sorted(bundle.arrays.items())))
+    manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
+    manifest = msgspec.structs.replace(manifest, digest=_manifest_digest(manifest))
+    text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
+    signature = {SIGNATURE_NAME: sign(text, key)} if key is not None else {}
+    replace_directory(path, {MANIFEST_NAME: text, WEIGHTS_NAME: weights, **signature})
+    return msgspec.structs.replace(bundle, manifest=manifest, is_trusted=key is not None)
+
+
+def load_bundle(path: Path, signers: Collection[str] | None = None) -> Bundle:
+    """Read and verify a bundle.  `signers`: public keys, one of which must have signed it; None: a signature does not matter.
+
+    Raises InvalidBundle.
+    """
+    text = _read(path / MANIFEST_NAME, MAX_MANIFEST_BYTES)
+    if signers is not None:
+        check_signature(text, path, signers)
+    manifest, written = _decode_manifest(text, path)
+    _check_manifest(manifest, written, path)
+    weights = _read(path / WEIGHTS_NAME, MAX_WEIGHTS_BYTES)
+    digest = _sha256(weights)
+    if digest != manifest.weights_sha256:
+        raise InvalidBundle(
+            f"{path / WEIGHTS_NAME} is corrupt or belongs to another bundle: its SHA-256 is {digest[:12]}, the manifest expects "
+            f"{manifest.weights_sha256[:12]}; copy the bundle again"
+        )
+    return Bundle(manifest=manifest, arrays=_decode_weights(weights, _tensor_shapes(manifest), path), is_trusted=signers is not None)
+
+
+def _read(path: Path, limit: int) -> bytes:
+    try:
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode):
+            raise InvalidBundle(f"{path} is not a regular file")
+        if status.st_size > limit:
+            raise InvalidBundle(f"{path} has {status.st_size} bytes, at most {limit} are allowed")
+        with open_regular(path, "rb") as file:
+            data = file.read(limit + 1)
+    except OSError as exc:
+        raise InvalidBundle(f"cannot read {path}: {exc.strerror}; a bundle is a folder with {MANIFEST_NAME} and {WEIGHTS_NAME}") from exc
+    if len(data) > limit:
+        raise InvalidBundle(f"{path} grew to more than {limit} bytes while it was read; load it again")
+    return data
+
+
+def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str, Any]]:
+    """The manifest, and the file's JSON object."""
+    try:
+        return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
+        raise InvalidBundle(f"{path / MANIFEST_NAME} is not a bundle manifest: {exc}") from exc
+
+
+def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
+    where = path / MANIFEST_NAME
+    if manifest.schema != BUNDLE_SCHEMA:
+        raise InvalidBundle(f"{where} has schema {manifest.schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this drlctl")
+    digest = _manifest_digest(msgspec.structs.replace(manifest, digest=""), written)
+    if digest != manifest.digest:
+        raise InvalidBundle(
+            f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
+        )
+    schema = schema_of(manifest.cost_model)
+    if manifest.features != schema:
+        raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
+    num_state, job = state_size(manifest.cost_model), manifest.cost_model.job
+    if _sizes(manifest.network) != (num_state, len(candidate_fields(manifest.cost_model)), PRIOR_INDEX):
+        raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")
+    expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None
+    if _sizes(manifest.tau_network) != expected:
+        raise InvalidBundle(
+            f"{where}: the tau network's sizes are {_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
+        )
+    if decisions_digest(manifest.cost_model.decisions) != manifest.catalogue_digest:
+        raise InvalidBundle(
+            f"{where}: the cost model does not match the catalogue digest {manifest.catalogue_digest[:12]}; train the bundle again"
+        )
+
+
+def _sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
+    return (network.state_size, network.candidate_size, network.prior_index) if network is not None else None
+
+
+def _tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
+    tau_shapes = manifest.tau_network.tensor_shapes() if manifest.tau_network is not None else {}
+    return manifest.network.tensor_shapes() | {TAU_PREFIX + name: shape for name, shape in tau_shapes.items()}
+
+
+def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Path) -> dict[str, Float32]:
+    where = path / WEIGHTS_NAME
+    try:
+        tensors = parse_tensors(data)
+    except (SafetensorError, ValueError, KeyError, TypeError) as exc:
+        raise InvalidBundle(f"{where} is not a safetensors file: {exc}") from exc
+    if sorted(tensors) != sorted(expected):
+        raise InvalidBundle(f"{where} contains tensors {sorted(tensors)}, expected {sorted(expected)}")
+    for name, shape in expected.items():
+        tensor = tensors[name]
+        if tensor.dtype != np.float32 or tensor.shape != shape:
+            raise InvalidBundle(f"{where}: {name} is {tensor.dtype}{list(tensor.shape)}, expected float32{list(shape)}")
+        if not np.isfinite(tensor).all():
+            raise InvalidBundle(f"{where}: {name} contains infinities or NaN")
+    for name in ("kappa", f"{TAU_PREFIX}kappa"):
+        if name in tensors and not float(tensors[name]) > 0:
+            raise InvalidBundle(f"{where}: {name} must be > 0, got {float(tensors[name])}")
+    return tensors
+
+
+def _manifest_digest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
+    """SHA-256 of the manifest's fields; only of those that are also in `written`, if given."""
+    fields = msgspec.to_builtins(manifest, order="deterministic")
+    return _sha256(msgspec.json.encode(fields if written is None else _in_both(fields, written)))
+
+
+def _in_both(value: Any, written: Any) -> Any:
+    """`value` without the fields, at any depth, that `written` lacks."""
+    if isinstance(value, dict):
+        return {name: _in_both(part, written[name]) for name, part in value.items() if name in written}
+    if isinstance(value, list | tuple):
+        return [_in_both(part, other) for part, other in zip(value, written, strict=True)]
+    return value
+
+
+def _sha256(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()

@@ -1,0 +1,76 @@
+"""The learned policy: decides requests with the networks of a bundle.  Needs neither torch nor stable-baselines3."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.learned.network import MASKED_LOGIT
+from drlctl.agents.policy import NoDecision
+from drlctl.envs.features.encoder import Encoder, Features
+from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.messages import Decision, Observation
+
+
+class BundlePolicy:
+    """Takes the candidate with the highest score.  Not thread-safe, because its networks reuse their work arrays."""
+
+    name = "learned"
+
+    def __init__(self, bundle: Bundle) -> None:
+        self.bundle = bundle
+        cost_model = bundle.manifest.cost_model
+        self._model = cost_model.model
+        self.decisions = cost_model.decisions
+        self._encoder = Encoder(cost_model)
+        self._network, self._tau_network = bundle.network(), bundle.tau_network()
+        self._taus = cost_model.job.taus if cost_model.job is not None else ()
+
+    def reset(self, seed: int) -> None:
+        """Does nothing, because the policy is deterministic."""
+
+    def decide(self, observation: Observation) -> Decision:
+        """The reachable candidate with the highest score, and the tau with the highest score if one is to be decided.
+
+        Raises NoDecision for another model, when no candidate is reachable, and when a score is not finite.
+        """
+        if observation.model != self._model:
+            raise NoDecision(
+                f"the bundle was trained for model {self._model!r}, request {observation.request_id} is for {observation.model!r}"
+            )
+        features = self._encoder.encode_one(observation)
+        logits = self._network.logits(features.state[0], features.candidates[0], features.mask[0])
+        best = int(np.argmax(logits))
+        # The sum is finite only if all K scores are, and needs one test in place of K.
+        if not np.isfinite(logits.sum()):
+            raise NoDecision(f"the network's scores for request {observation.request_id} are not finite")
+        if logits[best] <= MASKED_LOGIT:
+            raise NoDecision(f"no candidate is reachable for request {observation.request_id}")
+        decision = self.decisions[best]
+        if self._tau_network is None or observation.job is None or not observation.job.tau_due:
+            return decision
+        return msgspec.structs.replace(decision, tau=self._best_tau(features, observation))
+
+    def scores(self, observation: Observation) -> NDArray[np.float32]:
+        """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
+        features = self._encoder.encode_one(observation)
+        return self._network.logits(features.state[0], features.candidates[0], features.mask[0])
+
+    def choose(self, raw: RawState) -> NDArray[np.int64]:
+        """The reachable candidates with the highest scores.  Raises NoDecision if a request has none, or a score is not finite."""
+        features = self._encoder.encode(raw)
+        logits = self._network.logits_batch(features.state, features.candidates, features.mask)
+        if not (np.isfinite(logits).all() and (logits.max(axis=1) > MASKED_LOGIT).all()):
+            raise NoDecision("a request has no reachable candidate, or a score that is not finite")
+        return logits.argmax(axis=1)
+
+    def _best_tau(self, features: Features, observation: Observation) -> int:
+        assert self._tau_network is not None
+        assert features.taus is not None
+        assert features.tau_mask is not None
+        logits = self._tau_network.logits(features.state[0], features.taus[0], features.tau_mask[0])
+        if not np.isfinite(logits.sum()):
+            raise NoDecision(f"the tau network's scores for request {observation.request_id} are not finite")
+        return self._taus[int(np.argmax(logits))]

@@ -1,0 +1,138 @@
+"""PPO and DQN of stable-baselines3, set up for policies that score candidates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from stable_baselines3 import DQN, PPO
+from stable_baselines3.common.base_class import BaseAlgorithm
+
+from drlctl.agents.training.configs import DQNConfig, PPOConfig
+from drlctl.agents.training.scoring import CandidateScorer, CandidateScoringDQNPolicy, CandidateScoringPolicy, ScoringConfig, standardise
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+
+
+class ExploringDQN(DQN):
+    """DQN that explores by a softmax over the Q-values of the allowed candidates, in each environment independently.
+
+    stable-baselines3 explores uniformly, and in all environments at once.  With dozens of candidates, most of which are poor,
+    this overloads the queues, and the replay buffer then contains little but overload.
+    """
+
+    exploration_sharpness: float = 10.0
+    """Inverse temperature, per unit of Q."""
+
+    def predict(
+        self,
+        observation: NDArray[Any] | dict[str, NDArray[Any]],
+        state: tuple[NDArray[Any], ...] | None = None,
+        episode_start: NDArray[Any] | None = None,
+        deterministic: bool = False,
+    ) -> tuple[NDArray[Any], tuple[NDArray[Any], ...] | None]:
+        """Actions [N]: each is drawn with probability `exploration_rate`, and otherwise has the highest Q-value."""
+        tensors, _ = self.policy.obs_to_tensor(observation)
+        with torch.no_grad():
+            q_values = self.q_net(tensors)
+            actions = q_values.argmax(dim=1)
+            if not deterministic:
+                probabilities = torch.softmax(self.exploration_sharpness * q_values, dim=1)
+                drawn = torch.multinomial(probabilities, 1).squeeze(1)
+                explore = torch.rand(len(actions)) < self.exploration_rate
+                actions = torch.where(explore, drawn, actions)
+        return actions.numpy(), state
+
+    def _sample_action(self, learning_starts: int, action_noise: Any = None, n_envs: int = 1) -> tuple[NDArray[Any], NDArray[Any]]:
+        assert self._last_obs is not None, "learn() resets the environments first"
+        actions, _ = self.predict(self._last_obs, deterministic=False)
+        return actions, actions
+
+
+def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> PPO:
+    """An untrained PPO agent, whose deterministic actions have the least prior cost."""
+    scoring = ScoringConfig(
+        hidden_size=config.network.hidden_size,
+        value_size=config.network.value_size,
+        activation=config.network.activation,
+        kappa=config.kappa,
+        prior_index=prior_index,
+    )
+    return PPO(
+        CandidateScoringPolicy,
+        env,
+        learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        n_steps=config.n_steps,
+        batch_size=config.batch_size or max(2, config.n_steps * env.num_envs // 8),
+        n_epochs=config.n_epochs,
+        gamma=config.gamma,
+        gae_lambda=config.gae_lambda,
+        ent_coef=config.entropy_coefficient,
+        clip_range=config.clip_range,
+        vf_coef=config.value_coefficient,
+        max_grad_norm=config.max_grad_norm,
+        policy_kwargs={"scoring": scoring},
+        seed=seed,
+        device="cpu",
+    )
+
+
+def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> ExploringDQN:
+    """An untrained DQN agent, whose deterministic actions have the least prior cost."""
+    scoring = ScoringConfig(
+        hidden_size=config.network.hidden_size,
+        value_size=config.network.value_size,
+        activation=config.network.activation,
+        kappa=config.reward_scale / 2,  # half the root of a prior cost of 0.25 is that cost
+        prior_index=prior_index,
+    )
+    agent = ExploringDQN(
+        CandidateScoringDQNPolicy,
+        env,
+        learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        buffer_size=config.buffer_size,
+        learning_starts=config.learning_starts,
+        batch_size=config.batch_size,
+        gamma=config.gamma,
+        train_freq=1,
+        gradient_steps=config.gradient_steps,
+        target_update_interval=config.target_update_interval,
+        exploration_initial_eps=config.exploration_initial,
+        exploration_final_eps=config.exploration_final,
+        exploration_fraction=config.exploration_fraction,
+        max_grad_norm=config.max_grad_norm,
+        policy_kwargs={"scoring": scoring},
+        seed=seed,
+        device="cpu",
+    )
+    agent.exploration_sharpness = config.exploration_sharpness / config.reward_scale
+    return agent
+
+
+def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
+    """Standardise the inputs of an untrained agent by the observations of its first steps.  Learning then starts new episodes."""
+    env = agent.get_env()
+    assert env is not None
+    seen: list[Any] = [env.reset()]
+    for _ in range(num_steps):
+        seen.append(env.step(agent.predict(seen[-1], deterministic=True)[0])[0])
+    standardise(agent.policy, {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]})
+
+
+def scorer_of(agent: BaseAlgorithm) -> CandidateScorer:
+    """The candidate scorer of a PPO or DQN agent."""
+    policy = agent.policy
+    scorer = policy.q_net.scorer if isinstance(policy, CandidateScoringDQNPolicy) else policy.scorer
+    assert isinstance(scorer, CandidateScorer)
+    return scorer
+
+
+def linear_schedule(start: float, final_fraction: float) -> Callable[[float], float]:
+    """A learning rate that falls linearly from `start` to `final_fraction * start`."""
+
+    def rate(progress_remaining: float) -> float:
+        return start * (final_fraction + (1 - final_fraction) * progress_remaining)
+
+    return rate

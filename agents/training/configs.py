@@ -1,0 +1,111 @@
+"""Settings of the learning algorithms.  docs/concepts/policy.md explains them."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Iterable
+from typing import Annotated, Literal
+
+import msgspec
+
+from drlctl.agents.learned.network import Activation
+from drlctl.runtime.config import decode_config
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages.common import AtLeastOne, Fraction, NotNegative, Positive
+
+Algorithm = Literal["ppo", "dqn"]
+Discount = Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)]
+
+
+class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Sizes and first weights of the policy and value networks."""
+
+    hidden_size: AtLeastOne = 48
+    """Width of the candidate scorer's two hidden layers."""
+    value_size: AtLeastOne = 64
+    """Width of the value network's two hidden layers."""
+    activation: Activation = "relu"
+    start: Literal["generalist", "rule"] = "generalist"
+    """The untrained policy.  A scorer with another width or activation than the generalist's starts as the rule, the queue price."""
+
+
+class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Proximal policy optimisation.  Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3."""
+
+    network: NetworkConfig = NetworkConfig()
+    kappa: Positive = 12.0
+    """Initial logit for a prior cost of 1.  With a larger kappa, the untrained policy explores less."""
+    reward_scale: Positive = 1.0
+    """Factor on all rewards, so that returns are near 1 in size."""
+    shaping: bool = True
+    """Whether rewards are shaped (agents/wrappers/shaping.py)."""
+    learning_rate: Positive = 2e-3
+    """Initial rate.  It falls linearly to `final_learning_rate_fraction` of this."""
+    final_learning_rate_fraction: Fraction = 0.05
+    n_steps: AtLeastOne = 24
+    batch_size: AtLeastOne | None = None
+    """By default an eighth of the steps of all environments between two updates."""
+    n_epochs: AtLeastOne = 2
+    gamma: Discount = 0.97
+    gae_lambda: Fraction = 0.7
+    entropy_coefficient: NotNegative = 0.01
+    clip_range: Positive = 0.2
+    value_coefficient: NotNegative = 0.5
+    max_grad_norm: Positive = 1.0
+
+
+TAU_CONFIG = PPOConfig(kappa=5.0, gamma=0.999, gae_lambda=0.98, n_steps=128, n_epochs=4, reward_scale=0.2, entropy_coefficient=0.003)
+"""For the policy that decides a training job's tau.  Its horizon is long because a tau takes effect many requests later."""
+
+
+class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
+
+    network: NetworkConfig = NetworkConfig()
+    reward_scale: Positive = 1.0
+    shaping: bool = True
+    learning_rate: Positive = 1e-3
+    final_learning_rate_fraction: Fraction = 0.1
+    buffer_size: AtLeastOne = 50_000
+    learning_starts: AtLeastOne = 2_000
+    batch_size: AtLeastOne = 256
+    gradient_steps: AtLeastOne = 2
+    """Per step of the vector environment."""
+    gamma: Discount = 0.97
+    target_update_interval: AtLeastOne = 4_000
+    exploration_sharpness: Positive = 10.0
+    """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
+    exploration_initial: Fraction = 1.0
+    exploration_final: Fraction = 0.05
+    exploration_fraction: Fraction = 0.5
+    max_grad_norm: Positive = 10.0
+
+
+CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
+
+
+def config_of(algo: Algorithm, changes: Iterable[str]) -> PPOConfig | DQNConfig:
+    """The algorithm's default settings with changes such as `learning_rate=1e-3` and `network.hidden_size=64`.
+
+    Raises InvalidConfig, with the settings or the range that are allowed.
+    """
+    lines = []
+    for change in changes:
+        name, equals, value = change.partition("=")
+        if not equals:
+            raise InvalidConfig(f"a setting has the form name=value, like learning_rate=1e-3, got {change!r}")
+        lines.append(f"{name} = {value if _is_toml(value) else json.dumps(value)}")
+    try:
+        tables = tomllib.loads("\n".join(lines))
+    except tomllib.TOMLDecodeError as exc:
+        raise InvalidConfig(f"the settings {', '.join(changes)} cannot be read: {exc}; each name may occur once") from exc
+    return decode_config(tables, CONFIGS[algo], f"settings of {algo}")
+
+
+def _is_toml(value: str) -> bool:
+    """Whether this is a value in TOML; text without quotes is not."""
+    try:
+        return len(tomllib.loads(f"value = {value}")) == 1
+    except tomllib.TOMLDecodeError:
+        return False

@@ -1,0 +1,150 @@
+"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the best network."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+from stable_baselines3.common.callbacks import BaseCallback
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import Bundle, BundleManifest
+from drlctl.agents.learned.network import Float32, ScoringNetwork
+from drlctl.agents.training.algorithms import scorer_of
+from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, RunFolder
+from drlctl.agents.tuning.held_out import Chooser, HeldOut, is_clearly_less
+from drlctl.envs.features.encoder import Features
+
+Progress = Callable[[CurvePoint], None]
+
+
+class TrainingPhase(NamedTuple):
+    """The training of one of a bundle's two networks: the one for requests, or the one for a training job's tau."""
+
+    prefix: str
+    """Prefix of this network's tensors in the bundle."""
+    others: dict[str, Float32]
+    """The tensors of the bundle's other network."""
+    num_steps: int
+    checkpoint: str = CHECKPOINT_NAME
+    first_step: int = 0
+    """Steps of the run before this phase."""
+
+
+class EvalCallback(BaseCallback):
+    """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule."""
+
+    def __init__(
+        self,
+        held_out: HeldOut,
+        manifest: BundleManifest,
+        folder: RunFolder,
+        phase: TrainingPhase,
+        num_evaluations: int,
+        progress: Progress | None,
+    ) -> None:
+        """`manifest.scores` are those of the reference policies."""
+        super().__init__()
+        self._held_out, self._manifest, self._folder, self._progress = held_out, manifest, folder, progress
+        self._num_evaluations = num_evaluations
+        self._rule_costs = held_out.costs_of(QueuePrice(held_out.cost_model))
+        self.curve: list[CurvePoint] = []
+        self.best: Bundle | None = None
+        self.seconds, self._started_at_s = 0.0, 0.0
+        self.begin(phase)
+
+    def begin(self, phase: TrainingPhase) -> None:
+        """Start another phase.  `best` stays until a bundle has less cost."""
+        self.phase = phase
+        self._due = np.linspace(0, phase.num_steps, self._num_evaluations + 1)[1:].astype(int).tolist()
+
+    def resume(self, timesteps: int) -> None:
+        """Continue from the run folder, `timesteps` being the steps of this phase that its checkpoint has done.
+
+        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another catalogue or version of the model.
+        """
+        self.load()
+        self.curve = self._folder.rewind_curve(self.phase.first_step + timesteps)
+        self.seconds = self.curve[-1].seconds if self.curve else 0.0
+        self._due = [due for due in self._due if due > timesteps]
+
+    def load(self) -> Bundle:
+        """Make the run folder's bundle the best.  Raises as `resume`."""
+        self.best = self._folder.load_bundle()
+        self.best.check_version(self._manifest.cost_model.model_version)
+        self.best.check_catalogue(self._manifest.catalogue_digest)
+        self.best.check_taus(self._manifest.cost_model.job)
+        return self.best
+
+    def _on_training_start(self) -> None:
+        if not self.curve:
+            self._show(self._evaluate())
+        self._started_at_s = time.perf_counter()
+
+    def _on_step(self) -> bool:
+        return True
+
+    def _on_rollout_start(self) -> None:
+        # By now the network has been updated with all steps so far.
+        if self._due and self.num_timesteps >= self._due[0]:
+            self._evaluate_and_save()
+
+    def _on_training_end(self) -> None:
+        if self._due:
+            self._evaluate_and_save()
+
+    def _evaluate_and_save(self) -> None:
+        self.seconds += time.perf_counter() - self._started_at_s
+        self._due = [due for due in self._due if due > self.num_timesteps]
+        point = self._evaluate()
+        self._folder.save_checkpoint(self.model, self.phase.checkpoint)
+        self._show(point)
+        self._started_at_s = time.perf_counter()
+
+    def _show(self, point: CurvePoint) -> None:
+        self.logger.record("evaluation/learned_cost", point.learned_cost)
+        self.logger.record("evaluation/rule_cost", point.rule_cost)
+        self.logger.dump(point.timesteps)
+        if self._progress is not None:
+            self._progress(point)
+
+    def _evaluate(self) -> CurvePoint:
+        learned = {self.phase.prefix + name: array for name, array in scorer_of(self.model).arrays().items()}
+        arrays = learned | self.phase.others
+        bundle = Bundle(manifest=self._manifest, arrays=arrays)
+        costs = self._held_out.costs(network_chooser(bundle.network(), bundle.tau_network()))
+        cost = float(costs.mean())
+        self.best = self.best or self._save(bundle.as_rule(), self._manifest.scores["queue-price"])
+        is_best = cost < self.best.manifest.scores["learned"] and is_clearly_less(costs, self._rule_costs)
+        if is_best:
+            self.best = self._save(bundle, cost)
+        point = CurvePoint(
+            timesteps=self.phase.first_step + self.num_timesteps,
+            seconds=round(self.seconds, 3),
+            learned_cost=cost,
+            rule_cost=self._manifest.scores["queue-price"],
+            is_best=is_best,
+        )
+        self.curve.append(point)
+        self._folder.append(point)
+        return point
+
+    def _save(self, bundle: Bundle, cost: float) -> Bundle:
+        manifest = msgspec.structs.replace(self._manifest, scores={**self._manifest.scores, "learned": cost})
+        return self._folder.save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays))
+
+
+def network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:
+    """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
+
+    def choose(features: Features) -> NDArray[Any]:
+        decisions: NDArray[Any] = network.logits_batch(features.state, features.candidates, features.mask).argmax(axis=1)
+        if tau_network is None or features.taus is None or features.tau_mask is None:
+            return decisions
+        return np.stack([decisions, tau_network.logits_batch(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1)
+
+    return choose

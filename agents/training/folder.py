@@ -1,0 +1,125 @@
+"""The folder of a training run, updated at every evaluation, so that an interrupted run can be resumed.
+
+run.json          the arguments of `train`
+curve.jsonl       the learning curve: one line per evaluation on held-out episodes
+checkpoint.zip    the agent in stable-baselines3's format; taus.zip is the agent that learns tau
+bundle/           the best network so far, deployable (agents/learned/bundle.py)
+tensorboard/      the log for TensorBoard, if it was asked for
+
+A checkpoint is a pickle, so loading it can run code.  Only `train(..., resume=True)` does.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import read_json, write_atomically, write_json
+from drlctl.runtime.keys.keyring import own_key
+
+if TYPE_CHECKING:  # reports read the curve without the `train` extra
+    from stable_baselines3.common.base_class import BaseAlgorithm
+
+RUN_NAME, CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME, BUNDLE_NAME = "run.json", "curve.jsonl", "checkpoint.zip", "taus.zip", "bundle"
+
+
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """The arguments of a training run."""
+
+    scenario: Scenario
+    algo: Algorithm
+    seed: int
+    timesteps: int
+    num_envs: int
+    config: PPOConfig | DQNConfig
+
+
+class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
+    """One evaluation during training."""
+
+    timesteps: int
+    seconds: float
+    """Training time so far, without evaluations."""
+    learned_cost: float
+    """Mean cost per request on the held-out episodes."""
+    rule_cost: float
+    """The same for the queue price."""
+    is_best: bool
+    """Whether this network became the bundle."""
+
+
+def read_curve(path: Path) -> list[CurvePoint]:
+    """The points of a curve.jsonl up to the first incomplete line; none if the file does not exist."""
+    points: list[CurvePoint] = []
+    for line in path.read_bytes().splitlines() if path.exists() else ():
+        try:
+            points.append(msgspec.json.decode(line, type=CurvePoint))
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            break
+    return points
+
+
+class RunFolder:
+    """Reads and writes the folder's files.  Raises OSError when that fails."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.mkdir(parents=True, exist_ok=True)
+
+    @property
+    def bundle_path(self) -> Path:
+        """Path of the deployable bundle."""
+        return self.path / BUNDLE_NAME
+
+    def can_resume(self, name: str) -> bool:
+        """Whether there is a checkpoint of this name, and a bundle."""
+        return (self.path / name).exists() and self.bundle_path.exists()
+
+    def check_same(self, request: RunRequest) -> None:
+        """Raise InvalidInput if the folder's run began with other arguments."""
+        before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
+        changed = [name for name, value in msgspec.json.decode(msgspec.json.encode(request)).items() if before.get(name) != value]
+        if changed:
+            raise InvalidInput(
+                f"{self.path} can be resumed only with the arguments it began with, which are in {RUN_NAME}; different now:"
+                f" {', '.join(changed)}"
+            )
+
+    def begin(self, request: RunRequest) -> None:
+        """Start a new run: write its arguments, and delete an older run's curve and checkpoints."""
+        for name in (CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME):
+            (self.path / name).unlink(missing_ok=True)
+        write_json(self.path / RUN_NAME, request)
+
+    def save_bundle(self, bundle: Bundle) -> Bundle:
+        """Save the best bundle, signed if this user has a key, and return it with its digests filled in."""
+        return save_bundle(bundle, self.bundle_path, own_key())
+
+    def load_bundle(self) -> Bundle:
+        """Load the best bundle so far.  Raises InvalidBundle."""
+        return load_bundle(self.bundle_path)
+
+    def save_checkpoint(self, agent: BaseAlgorithm, name: str) -> None:
+        """Save the agent and its optimiser atomically."""
+        temporary = self.path / f".new-{name}"
+        agent.save(temporary)
+        os.replace(temporary, self.path / name)
+
+    def append(self, point: CurvePoint) -> None:
+        """Add a line to the curve."""
+        with (self.path / CURVE_NAME).open("ab") as file:
+            file.write(msgspec.json.encode(point) + b"\n")
+
+    def rewind_curve(self, timesteps: int) -> list[CurvePoint]:
+        """Truncate the curve to the points up to `timesteps`, and return them."""
+        path = self.path / CURVE_NAME
+        points = [point for point in read_curve(path) if point.timesteps <= timesteps]
+        write_atomically(path, b"".join(msgspec.json.encode(point) + b"\n" for point in points))
+        return points

@@ -1,0 +1,175 @@
+"""Train the generalist (agents/heuristics/generalist.py): python -m drlctl.agents.training.generalist [--steps N] [--profile FILE ...]
+
+PPO learns in many random worlds at once.  Rewards are relative to what the queue price costs in each world, so that no world dominates.
+The weights that save most in other random worlds are written into the package.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from gymnasium.wrappers.vector import TransformReward
+from safetensors.numpy import save_file
+from stable_baselines3 import PPO
+from stable_baselines3.common.callbacks import BaseCallback
+
+from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.network import ScoringNetwork
+from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
+from drlctl.agents.training.configs import NetworkConfig, PPOConfig
+from drlctl.agents.training.eval_callback import network_chooser
+from drlctl.agents.training.worlds import NUM_CANDIDATES, World, draw_world
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.wrappers.mixed_env import MixedEnv
+from drlctl.agents.wrappers.request_env import RequestEnv
+from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import PRIOR_INDEX, STATE_FIELDS, Features
+from drlctl.envs.features.view import AllFeatures
+from drlctl.envs.make import shipped_profile, shipped_profiles
+from drlctl.envs.observation_batch import RawState
+from drlctl.envs.offload import FeatureDict
+from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.profiling.profile import Profile, load_profile
+
+log = logging.getLogger(__name__)
+
+SETTINGS = PPOConfig(network=NetworkConfig(value_size=128), batch_size=1024, n_epochs=1, entropy_coefficient=0.02)
+NUM_AT_ONCE = 48
+"""Worlds that are simulated together."""
+NUM_ENVS = 64
+"""Environments of each world."""
+NUM_EPISODES = 32
+"""Episodes of each world in which the queue price and the weights are evaluated."""
+FIRST_WORLD = 100_000
+"""Seed of the first world for training.  Those for evaluation begin at 0."""
+IGNORED = (
+    "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
+    "edge_reachable", "cloud_reachable", "deadline",
+)  # fmt: skip
+"""State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random worlds."""
+_FOR_VALUES = [field.name for field in STATE_FIELDS].index("deadline")
+"""An ignored feature.  In its place the value network gets the cost of the queue price, on which the size of the rewards depends."""
+
+
+class Judged(NamedTuple):
+    """A world, and what the queue price costs in some of its episodes."""
+
+    world: World
+    held_out: HeldOut
+    rule_cost: float
+
+
+def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged]:
+    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed."""
+    for seed in itertools.count(first_seed):
+        try:
+            world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed))
+        except InvalidConfig:
+            continue
+        if len(world.decisions) > 1:
+            held_out = HeldOut(*world, NUM_EPISODES)
+            rule_cost = float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean())
+            if rule_cost < 0.75 * COST_OF_MISS:
+                yield Judged(world, held_out, rule_cost)
+
+
+class WithRuleCost(AllFeatures):
+    """All features, and the cost of the queue price for the value network."""
+
+    def __init__(self, rule_cost: float, cost_model: CostModel) -> None:
+        super().__init__(cost_model)
+        self._rule_cost = rule_cost
+
+    def __call__(self, raw: RawState, features: Features) -> FeatureDict:
+        """See View."""
+        features.state[:, _FOR_VALUES] = np.sqrt(self._rule_cost)
+        return features.as_dict()
+
+
+def training_env(world: World, rule_cost: float) -> OffloadWrapper:
+    """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
+    (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
+    env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
+    scale = 0.5 / max(rule_cost, 0.2)
+    return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: (rule_cost + rewards) * scale)
+
+
+class KeepBest(BaseCallback):
+    """Evaluates the policy at intervals, and writes the best weights to a file."""
+
+    def __init__(self, judged: Sequence[Judged], interval: int, path: Path) -> None:
+        super().__init__()
+        self._judged = judged
+        self._interval, self._path, self._due, self._best = interval, path, interval, np.inf
+        self._started_at_s = time.perf_counter()
+
+    def _on_step(self) -> bool:
+        return True
+
+    def _on_rollout_start(self) -> None:
+        if self.num_timesteps >= self._due:
+            self._due += self._interval
+            self._evaluate()
+
+    def _on_training_end(self) -> None:
+        self._evaluate()
+
+    def _evaluate(self) -> None:
+        scorer = scorer_of(self.model)
+        arrays = scorer.arrays()
+        choose = network_chooser(ScoringNetwork(scorer.shape, arrays))
+        changes = np.array([each.held_out.costs(choose).mean() / each.rule_cost - 1 for each in self._judged])
+        minutes = (time.perf_counter() - self._started_at_s) / 60
+        log.info(
+            "%d decisions, %.1f min: cost against the queue price %+.2f%% on average, %+.1f%% to %+.1f%% in 80%% of worlds",
+            self.num_timesteps,
+            minutes,
+            *(100 * each for each in (changes.mean(), *np.quantile(changes, (0.1, 0.9)))),
+        )
+        if changes.mean() < self._best:
+            self._best = changes.mean()
+            save_file(arrays, self._path)
+
+
+def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds: int, num_judged: int, seed: int, path: Path) -> PPO:
+    """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
+    torch.set_num_threads(1)
+    drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed)), num_worlds)
+    envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
+    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed)
+    fit_inputs(agent)
+    scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
+    agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
+    return agent
+
+
+def main() -> None:
+    """Run the training from the command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", type=int, default=26_000_000, help="number of decisions")
+    parser.add_argument("--worlds", type=int, default=600, help="number of worlds to learn in")
+    parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
+    parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
+    given = parser.parse_args()
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    profiles = [*map(shipped_profile, shipped_profiles()), *map(load_profile, given.profile)]
+    train_generalist(profiles, num_steps=given.steps, num_worlds=given.worlds, num_judged=given.judged, seed=given.seed, path=given.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,243 @@
+"""Train a policy in the simulator and save it as a bundle.  The bundle is the queue price unless training clearly beats it."""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import UTC, datetime
+from importlib.metadata import version
+from pathlib import Path
+
+import msgspec
+import torch
+from gymnasium.wrappers.vector import TransformReward
+from stable_baselines3 import PPO
+from stable_baselines3.common.base_class import BaseAlgorithm
+from stable_baselines3.common.logger import Logger, configure
+
+from drlctl.agents.heuristics.generalist import generalist_start
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
+from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.network import Float32, NetworkShape, Weights
+from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
+from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig
+from drlctl.agents.training.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
+from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunFolder, RunRequest
+from drlctl.agents.training.scoring import CandidateScorer
+from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
+from drlctl.agents.wrappers.request_env import RequestEnv
+from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
+from drlctl.agents.wrappers.tau_env import TauEnv, check_groups
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.cost.catalogue import catalogued, decisions_digest
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_size
+from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.supported import event_driven_features, training_steps
+from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.profiling.profile import Profile
+
+__all__ = ["CurvePoint", "Progress", "TrainResult", "train"]
+
+NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
+"""Held-out episodes in the vectorised and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
+_PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
+
+
+class TrainResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a training run."""
+
+    bundle: Bundle
+    bundle_path: Path
+    curve: tuple[CurvePoint, ...]
+    seconds: float
+    """Training time, without evaluations."""
+
+    @property
+    def gain_fraction(self) -> float:
+        """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
+        scores = self.bundle.manifest.scores
+        learned, rule = scores["learned"], scores["queue-price"]
+        return (rule - learned) / abs(rule) if rule else 0.0  # with a training job, costs may be negative
+
+
+def train(
+    scenario: Scenario,
+    profile: Profile,
+    *,
+    algo: Algorithm = "ppo",
+    seed: int = 0,
+    timesteps: int | None = None,
+    num_envs: int | None = None,
+    out_dir: Path,
+    progress: Progress | None = None,
+    config: PPOConfig | DQNConfig | None = None,
+    decisions: tuple[Decision, ...] | None = None,
+    num_evaluations: int = 10,
+    num_held_out: int | None = None,
+    resume: bool = False,
+    tensorboard: bool = False,
+    start: Weights | None = None,
+) -> TrainResult:
+    """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
+
+    `timesteps` and `num_envs` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
+    episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
+    has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
+    give the same network.
+
+    `start`: the first weights of the policy for requests, such as `Bundle.weights`; they may be from another catalogue, and their width and
+    activation replace those of `config`.  By default `config.network.start` decides.
+
+    `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
+    trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
+
+    In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first half of the steps
+    trains the policy for requests at this tau.  The second half trains the policy for tau by PPO (agents/wrappers/tau_env.py), starting from it.
+
+    Raises InvalidConfig when there is a training job and `num_envs` is not a multiple of GROUP_SIZE, InvalidProfile when the profile
+    does not match the scenario, InvalidInput when a run is resumed with other arguments, InvalidBundle when it is for another catalogue
+    or `start` for other features, and OSError when writing fails.
+    """
+    torch.set_num_threads(1)
+    timesteps = timesteps or training_steps(scenario)
+    settings = config or (PPOConfig() if algo == "ppo" else DQNConfig())
+    chosen = decisions or catalogued(scenario, profile).decisions
+    num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
+    if scenario.job is not None:
+        check_groups(num_envs)
+    num_held_out = num_held_out or (NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
+    held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
+    scenario = held_out.scenario
+    scores = reference_costs(held_out)
+    env = OffloadVectorEnv(scenario, profile, num_envs, decisions=chosen, expected_error=True)
+    cost_model = env.cost_model
+    usual_cost = scores["queue-price"]
+    if scenario.job is not None:
+        usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
+    request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
+    start = start or _default_start(settings.network, cost_model)
+    agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed, start)
+    job = cost_model.job
+    untrained = untrained_taus(cost_model, seed) if job is not None else None
+    manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps), scores, untrained)
+    folder = RunFolder(out_dir)
+    requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps if job is None else timesteps // 2)
+    eval_callback = EvalCallback(
+        held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
+    )
+    request = RunRequest(scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings)
+    if resume and folder.can_resume(CHECKPOINT_NAME):
+        folder.check_same(request)
+    else:
+        folder.begin(request)
+    logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else None
+    if not (resume and folder.can_resume(TAUS_NAME)):
+        learn(agent, eval_callback, folder if resume else None, logger)
+    if job is not None:
+        best = eval_callback.best or eval_callback.load()
+        request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
+        eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, timesteps - requests.num_steps, TAUS_NAME, requests.num_steps))
+        tau_env = scaled(TauEnv(ShapedRewards(env), network_chooser(best.network())), TAU_CONFIG.reward_scale)
+        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed), eval_callback, folder if resume else None, logger)
+    assert eval_callback.best is not None, "an evaluation precedes learning"
+    return TrainResult(
+        bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
+    )
+
+
+def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: RunFolder | None, logger: Logger | None) -> None:
+    """Train the agent for the callback's phase, from the phase's checkpoint in the folder `resumed` if there is one."""
+    phase = eval_callback.phase
+    if resumed is not None and resumed.can_resume(phase.checkpoint):
+        agent = type(agent).load(resumed.path / phase.checkpoint, env=agent.get_env(), device="cpu")
+        eval_callback.resume(agent.num_timesteps)
+    if logger is not None:
+        agent.set_logger(logger)
+    if agent.num_timesteps < phase.num_steps:
+        agent.learn(phase.num_steps - agent.num_timesteps, callback=eval_callback, reset_num_timesteps=False)
+
+
+def scaled(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) -> SB3VecEnv:
+    """The environment for stable-baselines3, with rewards (usual_cost - cost) * reward_scale.
+
+    If `usual_cost` is near the mean cost of a request, returns are near 0 from the start, and the value network does not have to
+    learn a constant offset first.
+    """
+    return SB3VecEnv(TransformReward(env, lambda rewards: (rewards + usual_cost) * reward_scale))
+
+
+def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None) -> PPO | ExploringDQN:
+    """PPO for a PPOConfig, DQN for a DQNConfig.  The agent decides as `start`, or without it as the queue price.
+
+    Raises InvalidBundle if `start` is for other features than those of the environment.
+    """
+    if start is not None:
+        network = msgspec.structs.replace(config.network, hidden_size=start.shape.hidden_size, activation=start.shape.activation)
+        config = msgspec.structs.replace(config, network=network)
+    agent = make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
+    fit_inputs(agent)
+    if start is not None:
+        if start.shape != (shape := scorer_of(agent).shape):
+            raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")
+        for module in agent.policy.modules():  # DQN has a second scorer in its target network
+            if isinstance(module, CandidateScorer):
+                module.load(start.arrays)
+    return agent
+
+
+def _default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
+    if network.start == "rule":
+        return None
+    start = generalist_start(cost_model)
+    return start if (start.shape.hidden_size, start.shape.activation) == (network.hidden_size, network.activation) else None
+
+
+def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
+    """An untrained scorer of the values of tau, which prefers the job's initial one."""
+    network = TAU_CONFIG.network
+    shape = NetworkShape(
+        state_size=state_size(cost_model),
+        candidate_size=len(TAU_FIELDS),
+        hidden_size=network.hidden_size,
+        activation=network.activation,
+        prior_index=TAU_PRIOR_INDEX,
+    )
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return CandidateScorer(shape, TAU_CONFIG.kappa)
+
+
+def tau_arrays(scorer: CandidateScorer | None) -> dict[str, Float32]:
+    """The scorer's tensors by their names in a bundle; none without a scorer."""
+    return {TAU_PREFIX + name: array for name, array in scorer.arrays().items()} if scorer is not None else {}
+
+
+def _manifest(
+    agent: BaseAlgorithm, cost_model: CostModel, provenance: Provenance, scores: dict[str, float], taus: CandidateScorer | None
+) -> BundleManifest:
+    return BundleManifest(
+        algorithm="ppo" if isinstance(agent, PPO) else "dqn",
+        network=scorer_of(agent).shape,
+        tau_network=taus.shape if taus is not None else None,
+        feature_schema=schema_of(cost_model),
+        catalogue_digest=decisions_digest(cost_model.decisions),
+        cost_model=cost_model,
+        provenance=provenance,
+        scores=scores,
+    )
+
+
+def _provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int) -> Provenance:
+    return Provenance(
+        scenario=scenario.name,
+        seed=seed,
+        timesteps=timesteps,
+        profile_digest=hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest(),
+        created_at=datetime.now(UTC).isoformat(timespec="seconds"),
+        versions={package: version(package) for package in _PACKAGES},
+        hardware=hardware_of(scenario, profile),
+    )

@@ -1,0 +1,101 @@
+"""Clairvoyant: a bound on what any policy can save, from rollouts in the simulator that know all future arrivals and link rates.
+
+For every request it tries the candidates that the queue price likes best, each in a copy of the running episode.  There the queue price
+decides the next requests, with the arrivals and rates that will really come.  The candidate with the least total cost is executed.  This
+improves on the queue price, but it is not the optimum, so a policy can in principle cost less.
+
+Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms for combinatorial optimization", 1997.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.vectorised.episode_batch import EpisodeBatch
+from drlctl.envs.simulation.vectorised.episodes import Pool, RunningEpisodes
+from drlctl.envs.simulation.vectorised.setup import Setup
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.profiling.profile import Profile
+
+NUM_LATER = 15
+"""Number of later requests in each rollout.  More of them change the bound by less than its standard error."""
+NUM_TRIED = 8
+"""Number of candidates that are tried for each request."""
+_BLOCK = 128
+"""Number of episodes that are simulated at once."""
+
+
+def clairvoyant_actions(
+    scenario: Scenario,
+    profile: Profile,
+    seeds: Sequence[int],
+    *,
+    decisions: Sequence[Decision] | None = None,
+    split: str = "validation",
+    num_later: int = NUM_LATER,
+) -> NDArray[np.int64]:
+    """Its choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
+
+    It does not know which answers will be wrong, only how likely that is.
+    `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the event-driven
+    simulator models, or with a training job.
+    """
+    if reasons := (*event_driven_features(scenario), *(["a training job"] if scenario.job is not None else [])):
+        raise InvalidConfig(f"the clairvoyant bound needs a scenario for the vectorised simulator, but {scenario.name} has {reasons[0]}")
+    cost_model = catalogued(scenario, profile, split, decisions)
+    setup, rule = Setup(scenario, profile, cost_model, split, expected_error=True), QueuePrice(cost_model)
+    blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
+    return np.concatenate([_block_actions(setup, rule, block, num_later) for block in blocks])
+
+
+def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
+    """Every episode runs in several environments, episode * C + c, which are equal except in rollouts: there the C-th best is tried."""
+    num_tried = min(NUM_TRIED, len(rule.decisions))
+    episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
+    pool = Pool(setup, seeds)
+    running = RunningEpisodes(pool, episode, episode)
+    batch, chosen = EpisodeBatch(setup, len(episode)), []
+    table = batch.requests.table
+    shared = {id(each): each for each in (setup, pool, running, pool.background, *pool.paces.values(), table)}
+    batch.start(running)
+    while not batch.over:
+        raw = batch.observe()
+        values = np.where(rule.predictor.allowed(raw).T, rule.values(raw), np.inf)
+        tried = values.argsort(axis=0, kind="stable")[rank, np.arange(len(episode))]
+        allowed = np.isfinite(values[tried, np.arange(len(episode))])
+        used = slice(int(batch.unfinished.min(initial=batch.requests.at(batch.index).start)), _end(batch, num_later))
+        before = table[:, used].copy()
+        costs = np.where(allowed, _rollout(copy.deepcopy(batch, dict(shared)), rule, tried, num_later), np.inf)
+        table[:, used] = before
+        best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
+        chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
+        batch.decide(chosen[-1][episode])
+    return np.stack(chosen, axis=1)
+
+
+def _end(batch: EpisodeBatch, num_later: int) -> int:
+    """The end of the table's columns that a rollout changes."""
+    return batch.requests.at(min(batch.index + num_later, batch.num_requests - 1)).stop
+
+
+def _rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:
+    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of `num_later` more that the rule decides."""
+    cost, actions = np.zeros(len(first)), first
+    for index in range(num_later + 1):
+        ended = batch.decide(actions)
+        cost += np.bincount(ended.env, ended.cost, len(first))
+        if batch.over:
+            return cost
+        if index < num_later:
+            actions = rule.choose(batch.observe())
+    return cost + batch.pending_cost()

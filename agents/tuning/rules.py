@@ -1,0 +1,50 @@
+"""Rules whose constants are chosen for a scenario in the simulator, on other episodes than those of evaluations.
+
+The heuristics (agents/heuristics/) need only cost models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import FIRST_SEED, with_queue_factors
+from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.profiling.profile import Profile
+
+TunedFactory = Callable[[Scenario, Profile, CostModel], BatchPolicy]
+"""Makes a policy from a scenario, a profile that fits it, and the cost model of the catalogue."""
+
+NUM_EPISODES = 64
+"""Number of episodes on which the best fixed decision is chosen."""
+
+
+def best_fixed(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+    """The candidate that costs least if it is taken for every request."""
+    costs = fixed_costs(HeldOut(scenario, profile, catalogue.decisions, NUM_EPISODES, first_seed=FIRST_SEED))
+    return Static("best-fixed", catalogue.decisions[int(costs.mean(axis=1).argmin())])
+
+
+def fixed_costs(held_out: HeldOut) -> FloatArray:
+    """[D, episodes] mean cost per request if each candidate is taken for every request.
+
+    The row with the least mean is the best fixed decision in hindsight, which no policy can know in advance.
+    """
+    return np.array([held_out.costs_of(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
+
+
+def queue_price_tuned(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+    """The queue price with the scenario's factors, which are tuned if it has none."""
+    tuned = with_queue_factors(scenario, profile, catalogue.decisions)
+    return QueuePrice(build_cost_model(profile, tuned, catalogue.decisions, catalogue.split), "queue-price-tuned")
+
+
+TUNED: dict[str, TunedFactory] = {"best-fixed": best_fixed, "queue-price-tuned": queue_price_tuned}
+"""Name -> factory."""

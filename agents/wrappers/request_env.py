@@ -1,0 +1,64 @@
+"""The vector environment that trains the policy for requests.  A concurrent training job keeps its initial tau."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import numpy as np
+from gymnasium import spaces
+from gymnasium.vector import VectorEnv
+from gymnasium.vector.utils import batch_space
+from numpy.typing import NDArray
+
+from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.offload import FeatureDict
+from drlctl.envs.vector_env import OffloadVectorEnv
+
+TAU_FEATURES = ("taus", "tau_mask")
+_SALT = 0x5EED
+
+
+class RequestEnv(OffloadWrapper):
+    """Wraps an OffloadVectorEnv or its ShapedRewards.  An action is the index of a decision.
+
+    Rewards exclude the training job's progress, because it is rewarded rarely, with the worth of many requests, and hardly depends on
+    how requests are decided.  Evaluations include it (agents/tuning/held_out.py).
+    """
+
+    def __init__(self, env: VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]], cost_model: CostModel) -> None:
+        super().__init__(env)
+        space: Any = env.single_observation_space
+        self.single_observation_space = spaces.Dict(_for_requests(space.spaces)) if isinstance(space, spaces.Dict) else space
+        self.single_action_space = spaces.Discrete(cost_model.num_decisions)
+        self.observation_space = batch_space(self.single_observation_space, self.num_envs)
+        self.action_space = batch_space(self.single_action_space, self.num_envs)
+        self._tau_rows = np.full(self.num_envs, cost_model.job.default_row) if cost_model.job is not None else None
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
+        """Start N episodes with seeds drawn from `seed`, or the next N if it is None.  Other seeds give other episodes, even seed + 1."""
+        if seed is not None:
+            self.np_random = np.random.default_rng([seed, _SALT])
+        drawn: Any = self.np_random.integers(2**32, size=self.num_envs).tolist()
+        features, infos = super().reset(seed=drawn, options=options)
+        return _for_requests(features), infos
+
+    def step(self, actions: NDArray[np.int64]) -> VectorStep:
+        """Decide one request in every environment."""
+        if self._tau_rows is not None:
+            actions = np.stack([actions, self._tau_rows], axis=1)
+        features, rewards, terminated, truncated, infos = super().step(actions)
+        if "final_obs" in infos:
+            infos["final_obs"] = _for_requests(infos["final_obs"])
+        return _for_requests(features), rewards - infos["job_reward"], terminated, truncated, infos
+
+    def action_masks(self) -> NDArray[np.bool_]:
+        """The masks of valid decisions, [N, K]."""
+        return cast(OffloadVectorEnv, self.unwrapped).features.mask
+
+
+def _for_requests(features: Any) -> Any:
+    """Features or spaces without those of taus.  An array, which a view of the user makes, stays as it is."""
+    if not isinstance(features, dict):
+        return features
+    return {name: value for name, value in features.items() if name not in TAU_FEATURES}

@@ -1,0 +1,130 @@
+"""The fast simulator as a `VecEnv` of stable-baselines3, for algorithms of your own."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import gymnasium
+import numpy as np
+from gymnasium.vector import VectorEnv, VectorWrapper
+from gymnasium.wrappers.vector import TransformReward
+from numpy.typing import NDArray
+from stable_baselines3.common.vec_env import VecEnv
+from stable_baselines3.common.vec_env.base_vec_env import VecEnvIndices, VecEnvObs, VecEnvStepReturn
+
+from drlctl.agents.wrappers.request_env import RequestEnv
+from drlctl.agents.wrappers.shaping import ShapedRewards
+from drlctl.envs.make import AnyProfile, AnyScenario, make_sim_vec
+from drlctl.envs.observation_batch import RAW_FIELDS
+from drlctl.envs.vector_env import OffloadVectorEnv
+
+
+def make_sb3_vec(
+    scenario: AnyScenario = "congested",
+    num_envs: int = 64,
+    *,
+    profile: AnyProfile = None,
+    shaping: bool = True,
+    reward_scale: float = 1.0,
+    details: bool = False,
+    **options: Any,
+) -> SB3VecEnv:
+    """Make `num_envs` simulated devices, as an environment for the algorithms of stable-baselines3 and sb3-contrib.
+
+    An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
+    `shaping`: charge a request's cost when it is decided, not when it ends.  The sum over an episode stays the same.
+    `details`: put these into each info, which takes time:
+
+    | info | contents |
+    |---|---|
+    | `outcomes` | a dictionary for each request that ended in this step: `request`, `cost`, `latency_s`, `answered` |
+    | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
+    | `raw` | the next observation in physical units |
+
+    `options`: keyword arguments of OffloadVectorEnv, for example `view` and `own_price` for observations and rewards of your own.
+    A training job beside the requests keeps its initial tau, and its progress is not rewarded.
+    `scenario`, `profile` and errors as for `make_sim`.
+    """
+    env = make_sim_vec(num_envs, scenario, profile, **{"expected_error": True, **options})
+    requests = RequestEnv(ShapedRewards(env) if shaping else env, env.cost_model)
+    return SB3VecEnv(TransformReward(requests, lambda rewards: rewards * reward_scale), details=details)
+
+
+class SB3VecEnv(VecEnv):
+    """Adapts an environment that resets ended episodes in the same step (AutoresetMode.SAME_STEP).
+
+    Wrap it in stable-baselines3's `VecMonitor` to log returns and lengths of episodes.
+    """
+
+    def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
+        """`details`: see `make_sb3_vec`."""
+        self.env, self._details = env, details  # before the base class reads its attributes
+        super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)
+
+    def reset(self) -> VecEnvObs:
+        """Start new episodes, from the seed passed to `seed()` if there was one since the last reset."""
+        features, _ = self.env.reset(seed=self._seeds[0])  # like `VecEnv.seed`, Gymnasium uses seed, seed + 1, ...
+        self._reset_seeds()
+        return features
+
+    def step_async(self, actions: NDArray[Any]) -> None:
+        """Keep the actions for `step_wait`."""
+        self._actions = actions
+
+    def step_wait(self) -> VecEnvStepReturn:
+        """Features, rewards [N], dones [N], and an info for each environment, with `terminal_observation` at an episode's end."""
+        features, rewards, terminated, truncated, vector_infos = self.env.step(self._actions)
+        infos: list[dict[str, Any]] = self._make_details() if self._details else [{} for _ in range(self.num_envs)]
+        dones = terminated | truncated
+        if "final_obs" in vector_infos:
+            last = vector_infos["final_obs"]
+            for index in np.flatnonzero(dones):
+                one = {name: array[index] for name, array in last.items()} if isinstance(last, dict) else last[index]
+                infos[index] |= {"terminal_observation": one, "TimeLimit.truncated": bool(truncated[index])}
+        return features, rewards.astype(np.float32), dones, infos
+
+    def close(self) -> None:
+        """Close the environment."""
+        self.env.close()
+
+    def get_attr(self, attr_name: str, indices: VecEnvIndices = None) -> list[Any]:
+        """The environment's attribute, once for each index."""
+        return [getattr(self._owner(attr_name), attr_name) for _ in self._get_indices(indices)]
+
+    def set_attr(self, attr_name: str, value: Any, indices: VecEnvIndices = None) -> None:
+        """Set the environment's attribute, which all indices share."""
+        setattr(self._owner(attr_name), attr_name, value)
+
+    def env_method(self, method_name: str, *method_args: Any, indices: VecEnvIndices = None, **method_kwargs: Any) -> list[Any]:
+        """Call the environment's method once.  Each index gets its row of an array, and otherwise the whole result."""
+        result = getattr(self._owner(method_name), method_name)(*method_args, **method_kwargs)
+        by_row = isinstance(result, np.ndarray) and len(result) == self.num_envs
+        return [result[index] if by_row else result for index in self._get_indices(indices)]
+
+    def env_is_wrapped(self, wrapper_class: type[gymnasium.Wrapper[Any, Any, Any, Any]], indices: VecEnvIndices = None) -> list[bool]:
+        """False: wrappers of single environments do not apply."""
+        return [False for _ in self._get_indices(indices)]
+
+    def _owner(self, name: str) -> VectorEnv[Any, Any, Any]:
+        """The outermost environment that has this attribute; the innermost one if none has."""
+        env = self.env
+        while isinstance(env, VectorWrapper) and not hasattr(env, name):
+            env = env.env
+        return env
+
+    def _make_details(self) -> list[dict[str, Any]]:
+        env = cast(OffloadVectorEnv, self.env.unwrapped)
+        ended, raw = env.ended, env.raw.matrix.T.tolist()
+        sums = {name: np.bincount(ended.env, costs, self.num_envs).tolist() for name, costs in ended.terms.items()}
+        infos: list[dict[str, Any]] = [
+            {
+                "outcomes": [],
+                "reward_terms": {name: -costs[index] for name, costs in sums.items()},
+                "raw": dict(zip(RAW_FIELDS, row, strict=True)),
+            }
+            for index, row in enumerate(raw)
+        ]
+        columns = (ended.env, ended.request, ended.cost, ended.latency_s, ended.answered)
+        for index, request, cost, latency_s, answered in zip(*(column.tolist() for column in columns), strict=True):
+            infos[index]["outcomes"].append({"request": request, "cost": cost, "latency_s": latency_s, "answered": answered})
+        return infos

@@ -1,0 +1,184 @@
+"""The decisions of the daemon, without input and output: an observation gives a decision and its reason.
+
+    observation of the bundle's model, fresh, finite scores    the learned policy decides      policy
+    ... of another model that has a cost model                 the queue price decides         unknown_model
+    ... of any other model                                     refused: the device falls back  unknown_model
+    ... with the difficulty of other exits than in training    refused: the device falls back  other_difficulty
+    ... of a device whose machines or links have drifted       the corrected rule decides      drift
+    ... with stale telemetry                                   the queue price decides         stale_telemetry
+    ... on which the network's output is not finite            the queue price decides         non_finite
+    ... on which the queue price has no answer either          refused: the device falls back  no_decision
+
+The queue price uses the cost model in the bundle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.policy import NoDecision, Policy
+from drlctl.envs.cost.latency import MAX_SECONDS
+from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.messages import Decided, Observation, Refused
+
+Reason = Literal["policy", "unknown_model", "other_difficulty", "drift", "stale_telemetry", "non_finite", "no_decision"]
+REFITTED = ("device_s", "edge_s", "cloud_s", "files", "overheads", "link_ranges", "queue_factors")
+"""The fields of a cost model that a learner may change."""
+
+
+class Answer(NamedTuple):
+    """The message to the device, and its reason."""
+
+    message: Decided | Refused
+    reason: Reason
+
+    @property
+    def by(self) -> str:
+        """`controller`, `fallback`, or `nobody` for a refusal."""
+        return self.message.decided_by if isinstance(self.message, Decided) else "nobody"
+
+
+class LoadedPolicy(NamedTuple):
+    """A policy that is ready to decide.  `prepare` makes it from a bundle, in any thread, because that is slow."""
+
+    cost_model: CostModel
+    bundle: Bundle | None
+    """None for a policy of the user's own."""
+    policy: Policy
+    rule: Policy
+    max_age_s: float
+    """Telemetry of a reachable tier is stale if it is older than this."""
+
+    @property
+    def digest(self) -> str:
+        """Digest of the bundle; empty without one."""
+        return self.bundle.manifest.digest if self.bundle is not None else ""
+
+    def check_successor(self, other: LoadedPolicy) -> None:
+        """Raise InvalidBundle unless `other` may replace this policy.
+
+        It must have the same catalogue, features, difficulty of exits, and taus.  If this one is signed with a trusted key, the other
+        must be too, and must not be older.
+        """
+        if self.bundle is None or other.bundle is None:
+            raise InvalidBundle("a policy of your own is loaded only once: restart the controller to change it")
+        self.bundle.check_successor(other.bundle)
+        other.bundle.check_catalogue(self.bundle.manifest.catalogue_digest)
+        other.bundle.check_decides(self.cost_model)
+
+    def check_candidate(self, other: LoadedPolicy) -> None:
+        """The same for a learner's policy, which must also keep scenario and objective."""
+        self.check_successor(other)
+        assert self.bundle is not None
+        assert other.bundle is not None
+        if differences := other.bundle.other_origin(self.bundle.manifest.provenance.scenario, self.cost_model):
+            raise InvalidBundle(f"{differences[0]}; a learner may change neither scenario nor objective")
+        check_refitted(self.cost_model, other.cost_model)
+
+
+def check_refitted(before: CostModel, after: CostModel) -> None:
+    """Raise InvalidBundle unless two cost models differ only in what a learner measures."""
+    if before.job is not None:
+        raise InvalidBundle("a learner cannot adapt a policy that decides a training job, because devices do not report the job's progress")
+    if changed := [name for name in CostModel.__struct_fields__ if name not in REFITTED and getattr(before, name) != getattr(after, name)]:
+        raise InvalidBundle(f"{changed[0]} differs from that of the bundle in use; give the learner that bundle's scenario and profile")
+    per_byte_s = after.files.decode_s_per_byte if after.files is not None else ()
+    if len(after.link_ranges) != 2 or max(*after.device_s, *after.edge_s, *after.cloud_s, *per_byte_s) > MAX_SECONDS:
+        raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
+
+
+class Question(NamedTuple):
+    """An answered observation, with all that is needed to explain the answer."""
+
+    observation: Observation
+    answer: Answer
+    loaded: LoadedPolicy
+    cost_model: CostModel
+    """The policy's own; during drift with the measured speeds."""
+
+
+def prepare(bundle: Bundle, max_age_s: float | None = None) -> LoadedPolicy:
+    """Make a bundle ready.  Without `max_age_s`, telemetry is stale after the peer timeout."""
+    return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, max_age_s, bundle)
+
+
+def prepare_policy(policy: Policy, cost_model: CostModel, max_age_s: float | None = None, bundle: Bundle | None = None) -> LoadedPolicy:
+    """Make any policy ready.  The queue price uses the cost model."""
+    rule = QueuePrice(cost_model)
+    policy.reset(seed=0)
+    rule.reset(seed=0)
+    return LoadedPolicy(cost_model, bundle, policy, rule, cost_model.peer_timeout_s if max_age_s is None else max_age_s)
+
+
+class Controller:
+    """Answers observations with one policy."""
+
+    def __init__(self, loaded: LoadedPolicy, others: Sequence[CostModel] = ()) -> None:
+        """`others`: cost models of other models than the bundle's, for which the queue price decides."""
+        self._loaded = loaded
+        self._model = loaded.cost_model.model
+        self._others = {cost_model.model: QueuePrice(cost_model) for cost_model in others}
+
+    @property
+    def loaded(self) -> LoadedPolicy:
+        """Its policy."""
+        return self._loaded
+
+    @property
+    def model(self) -> str:
+        """The model for which the bundle decides."""
+        return self._model
+
+    def answer(self, observation: Observation, corrected: Policy | None = None) -> Answer:
+        """Decide one request; by the rule `corrected` if the device has drifted.  Raises nothing for any observation."""
+        with np.errstate(all="ignore"):  # values that are not finite are handled below
+            return self._answer(observation, corrected)
+
+    def _answer(self, observation: Observation, corrected: Policy | None) -> Answer:
+        loaded = self._loaded
+        if observation.model != self._model:
+            return self._foreign(observation)
+        if not loaded.cost_model.fits_version(observation.version):
+            text = f"this controller decides for version {loaded.cost_model.model_version} of {self._model}, not for {observation.version}"
+            return Answer(Refused(request_id=observation.request_id, message=text), "unknown_model")
+        expected, got = len(loaded.cost_model.difficulty), len(observation.difficulty)
+        if expected not in (0, got):  # a bundle without difficulty ignores it
+            text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
+            return Answer(Refused(request_id=observation.request_id, message=text), "other_difficulty")
+        if corrected is not None and not (observation.job is not None and observation.job.tau_due):  # the rule decides no tau
+            return _fall_back(corrected, observation, "drift")
+        if _is_stale(observation, loaded.max_age_s):
+            return _fall_back(loaded.rule, observation, "stale_telemetry")
+        try:
+            decision = loaded.policy.decide(observation)
+        except (NoDecision, ArithmeticError, ValueError):
+            return _fall_back(loaded.rule, observation, "non_finite")
+        return Answer(Decided(request_id=observation.request_id, decision=decision), "policy")
+
+    def _foreign(self, observation: Observation) -> Answer:
+        rule = self._others.get(observation.model)
+        if rule is not None:
+            return _fall_back(rule, observation, "unknown_model")
+        text = f"this controller decides for model {self._model!r}, not for {observation.model!r}"
+        return Answer(Refused(request_id=observation.request_id, message=text), "unknown_model")
+
+
+def _is_stale(observation: Observation, max_age_s: float) -> bool:
+    """Whether telemetry of the edge or cloud is stale, although the tier is reachable.  The device's own is never stale."""
+    _, edge, cloud = observation.nodes
+    return (edge.reachable and edge.age_s > max_age_s) or (cloud.reachable and cloud.age_s > max_age_s)
+
+
+def _fall_back(rule: Policy, observation: Observation, reason: Reason) -> Answer:
+    try:
+        decision = rule.decide(observation)
+    except (NoDecision, ArithmeticError, ValueError) as exc:
+        return Answer(Refused(request_id=observation.request_id, message=f"{reason}, and the rule has no decision: {exc}"), "no_decision")
+    return Answer(Decided(request_id=observation.request_id, decision=decision, decided_by="fallback"), reason)

@@ -1,0 +1,106 @@
+"""The recent past of a controller, for its live page: the last requests, figures over time, and events."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages import Ended
+from drlctl.serving.controller.decisions import Question
+
+STEP_S, SPAN_S = 2, 600
+"""The figures have a point for each step, and go back so far."""
+MAX_REQUESTS, MAX_MISSED, MAX_EVENTS = 2000, 50, 50
+
+
+class Request(NamedTuple):
+    """An ended request."""
+
+    number: int
+    at_s: float
+    """When it was reported, in seconds since 1970."""
+    device: str
+    ended: Ended
+    cost: float
+    question: Question | None
+    """None if the controller was not asked."""
+
+
+class Point(msgspec.Struct, frozen=True, kw_only=True):
+    """The requests of one step."""
+
+    at_s: float
+    num_requests: int
+    num_missed: int
+    p50_s: float | None
+    """Of the answered requests; None without any."""
+    p95_s: float | None
+    cost: float
+    is_drifting: bool
+
+
+class Event(msgspec.Struct, frozen=True):
+    """A change of the system's state."""
+
+    at_s: float
+    text: str
+
+
+class History:
+    """One thread adds.  Others may copy the attributes."""
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        self.clock, self._numbers = clock, itertools.count(1)
+        self.requests: deque[Request] = deque(maxlen=MAX_REQUESTS)
+        self.missed: deque[Request] = deque(maxlen=MAX_MISSED)
+        """Misses are rare, and are kept longer."""
+        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self._points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
+        self._step: list[Request] = []
+
+    def add(self, device: str, ended: Ended, cost: float, question: Question | None) -> None:
+        """A request has ended."""
+        request = Request(next(self._numbers), self.clock(), device, ended, cost, question)
+        if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:
+            step, self._step = self._step, []
+            self._points.append(point_of(step))
+        self._step.append(request)
+        self.requests.append(request)
+        if ended.status != "ok":
+            self.missed.append(request)
+
+    def note(self, text: str) -> None:
+        """An event has happened."""
+        self.events.append(Event(self.clock(), text))
+
+    def points(self) -> list[Point]:
+        """The finished steps that had requests."""
+        points, step, now_s = list(self._points), self._step.copy(), self.clock()
+        if step and step[0].at_s // STEP_S != now_s // STEP_S:
+            points.append(point_of(step))
+        return [point for point in points if 0 <= now_s - point.at_s <= SPAN_S]
+
+    def find(self, number: int) -> Request | None:
+        """The request with this number, if it is still kept."""
+        return next((request for request in (*self.missed.copy(), *self.requests.copy()) if request.number == number), None)
+
+
+def point_of(requests: list[Request]) -> Point:
+    """The figures of one or more requests."""
+    latencies_s = [request.ended.latency_s for request in requests if request.ended.status == "ok"]
+    p50_s, p95_s = np.quantile(latencies_s, (0.5, 0.95)).tolist() if latencies_s else (None, None)
+    return Point(
+        at_s=requests[0].at_s // STEP_S * STEP_S,
+        num_requests=len(requests),
+        num_missed=len(requests) - len(latencies_s),
+        p50_s=p50_s,
+        p95_s=p95_s,
+        cost=sum(request.cost for request in requests) / len(requests),
+        is_drifting=any(request.question is not None and request.question.answer.reason == "drift" for request in requests),
+    )

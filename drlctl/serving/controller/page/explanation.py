@@ -1,0 +1,107 @@
+"""The explanation of one decision: its candidates with their predictions, the policy's preference, and the outcome."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+
+from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.learned.network import MASKED_LOGIT
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.envs.cost.comparison import plain_state
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.runtime.messages import PARTS, Decision, Observation
+from drlctl.serving.controller.decisions import Question
+from drlctl.serving.controller.history import Request
+from drlctl.serving.controller.page.snapshot import Choice, Row, choice_of, decider_of, row_of
+
+NUM_BEST = 4
+
+
+class Candidate(msgspec.Struct, frozen=True, kw_only=True):
+    """Predictions for one decision."""
+
+    choice: Choice
+    is_chosen: bool
+    parts_s: list[float]
+    """On device, uplink, edge, wan and cloud."""
+    latency_s: float
+    accuracy: float
+    cost: float
+    later_cost: float
+    """Price of the time that later requests wait because of it."""
+    preference: float | None
+    """Softmax of the network's scores; None if no network answered."""
+
+
+class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+    """One request in full."""
+
+    request: Row
+    decider: str
+    deadline_s: float
+    parts_s: tuple[float, ...]
+    """Measured.  A request without an answer has only those that the device knows."""
+    observation: Observation | None
+    candidates: list[Candidate]
+    """The best ones, the best of each tier, and the chosen one."""
+
+
+def explain(request: Request, cost_model: CostModel) -> Explanation:
+    """Compute again what the controller computed for this request.  Any thread may call it."""
+    question, candidates = request.question, []
+    if question is not None and question.answer.reason in ("policy", "drift", "stale_telemetry"):
+        with np.errstate(all="ignore"):
+            candidates = _candidates(question, request.ended.decision)
+    return Explanation(
+        request=row_of(request, cost_model),
+        decider=decider_of(request),
+        deadline_s=request.ended.deadline_s,
+        parts_s=request.ended.parts_s,
+        observation=question.observation if question is not None else None,
+        candidates=candidates,
+    )
+
+
+def _learned_scores(question: Question, raw: RawState) -> FloatArray | None:
+    """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
+    if question.loaded.bundle is not None:
+        return BundlePolicy(question.loaded.bundle).scores(question.observation)
+    policy = getattr(question.loaded.policy, "inner", None)
+    if not isinstance(policy, Generalist):
+        return None
+    scores = np.full(question.cost_model.num_decisions, MASKED_LOGIT)
+    scores[[question.cost_model.find(decision) for decision in policy.decisions]] = -Generalist(policy.cost_model).values(raw)[:, 0]
+    return scores
+
+
+def _candidates(question: Question, taken: Decision | None) -> list[Candidate]:
+    model = question.cost_model
+    raw = RawState.from_observation(question.observation) if model.difficulty else plain_state(question.observation)
+    predictor = Predictor(model)
+    predicted = predictor.predict(raw)
+    with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
+    scores, preferences = -with_queues, None
+    if question.answer.reason == "policy" and (learned := _learned_scores(question, raw)) is not None:
+        scores = learned
+        preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
+    ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
+    best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}
+    chosen = model.find(taken) if taken is not None and msgspec.structs.replace(taken, tau=None) in model else None
+    shown, errors = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}, model.mean("expected_error")
+    return [
+        Candidate(
+            choice=choice_of(model.decisions[index], model),
+            is_chosen=index == chosen,
+            parts_s=[float(getattr(predicted, f"{part}_s")[0, index]) for part in PARTS[:-1]],
+            latency_s=float(predicted.latency_s[0, index]),
+            accuracy=1 - float(errors[index]),
+            cost=float(predicted.cost[0, index]),
+            later_cost=float(with_queues[index] - predicted.cost[0, index]),
+            preference=float(preferences[index]) if preferences is not None else None,
+        )
+        for index in ranked
+        if index in shown
+    ]

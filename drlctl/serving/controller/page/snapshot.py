@@ -1,0 +1,159 @@
+"""The state of the system as the live page shows it."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+import msgspec
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.experiments.running.placement import placement
+from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, Status
+from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
+from drlctl.serving.controller.supervisor import Device, Supervisor
+
+RECENT_S = 10.0
+SHOWN_REQUESTS, SHOWN_DECISIONS = 10, 6
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """A decision in words."""
+
+    place: str
+    detail: str
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """A request in a list."""
+
+    number: int
+    at_s: float
+    device: str
+    choice: Choice
+    status: Status
+    latency_s: float
+    cost: float
+
+
+class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
+    """A device, and the links and tiers above it."""
+
+    name: str
+    emulated: bool
+    silent_s: float
+    nodes: tuple[NodeTelemetry, ...]
+    links: tuple[LinkView, ...]
+    busy: tuple[float, ...]
+    """Share of the recent time in which each tier computed for this device."""
+    sent_bytes_per_s: tuple[float, ...]
+    drift: tuple[Drift, ...]
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """All that the page shows, except the explanation of a request."""
+
+    at_s: float
+    model: str
+    policy: str
+    trained_for: list[str]
+    learning: str
+    drifts: list[str]
+    devices: list[DeviceView]
+    recent: Point | None
+    recent_s: float
+    decisions: list[tuple[Choice, int]]
+    deciders: list[tuple[str, int]]
+    points: list[Point]
+    latest: list[Row]
+    missed: list[Row]
+    events: list[Event]
+    step_s: float = STEP_S
+    span_s: float = SPAN_S
+
+
+def snapshot(supervisor: Supervisor) -> Snapshot:
+    """The present state.  Any thread may call it."""
+    history, loaded, drift = supervisor.history, supervisor.loaded, supervisor.drift
+    now_s, requests, model = history.clock(), list(history.requests)[::-1], loaded.cost_model
+    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= RECENT_S, requests))
+    recent_s = max(now_s - recent[-1].at_s, 0.1) if len(recent) == history.requests.maxlen else RECENT_S
+    by_device: dict[str, list[Request]] = {}
+    for request in recent:
+        by_device.setdefault(request.device, []).append(request)
+    decisions = Counter(request.ended.decision for request in recent).most_common(SHOWN_DECISIONS)
+    bundle = loaded.bundle
+    return Snapshot(
+        at_s=now_s,
+        model=model.model,
+        policy=f"{loaded.digest[:12]} for {bundle.manifest.provenance.scenario}" if bundle is not None else loaded.policy.name,
+        trained_for=bundle.manifest.provenance.hardware.describe() if bundle is not None else [],
+        learning=supervisor.learning,
+        drifts=[
+            part.describe() + (f" (seen by {name})" if len(drift) > 1 else "")
+            for name, parts in drift.items()
+            for part in parts
+            if part.is_beyond_limit
+        ],
+        devices=[
+            _view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ()))
+            for device in supervisor.devices.copy().values()
+        ],
+        recent=point_of(recent) if recent else None,
+        recent_s=recent_s,
+        decisions=[(choice_of(decision, model), number) for decision, number in decisions],
+        deciders=Counter(map(decider_of, recent)).most_common(),
+        points=history.points(),
+        latest=[row_of(request, model) for request in requests[:SHOWN_REQUESTS]],
+        missed=[row_of(request, model) for request in list(history.missed)[::-1][:SHOWN_REQUESTS]],
+        events=list(history.events)[::-1],
+    )
+
+
+def _view(device: Device, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
+    return DeviceView(
+        name=device.name,
+        emulated=device.report.emulated,
+        silent_s=time.monotonic() - device.heard_at_s,
+        nodes=device.report.nodes,
+        links=device.report.links,
+        busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s for tier in range(3)),
+        sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in requests) / span_s for link in range(2)),
+        drift=drift,
+    )
+
+
+def row_of(request: Request, cost_model: CostModel) -> Row:
+    """A request in short."""
+    return Row(
+        number=request.number,
+        at_s=request.at_s,
+        device=request.device,
+        choice=choice_of(request.ended.decision, cost_model),
+        status=request.ended.status,
+        latency_s=request.ended.latency_s,
+        cost=request.cost,
+    )
+
+
+def choice_of(decision: Decision | None, cost_model: CostModel) -> Choice:
+    """The tiers that compute, and the rest of the decision."""
+    if decision is None:
+        return Choice("no decision", "")
+    if decision.model != cost_model.model or decision.exit >= len(cost_model.exit_ends):
+        return Choice(decision.model, decision.label())
+    cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
+    details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
+    return Choice(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
+
+
+def decider_of(request: Request) -> str:
+    """The policy, rule or client whose decision was carried out."""
+    by, question = request.ended.decided_by, request.question
+    if by != "fallback":
+        return {"controller": "the policy", "client": "the client", "nobody": "nobody"}[by]
+    if question is None or question.answer.by != "fallback" or getattr(question.answer.message, "decision", None) != request.ended.decision:
+        return "the device's fallback"
+    return f"the queue price ({question.answer.reason.replace('_', ' ')})"

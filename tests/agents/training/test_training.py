@@ -1,0 +1,187 @@
+"""Tests of training runs: results, reproducibility and resuming."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+import pytest
+
+from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.network import ScoringNetwork, Weights
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
+from drlctl.agents.training.eval_callback import network_chooser
+from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME
+from drlctl.agents.training.train import CurvePoint, TrainResult, train
+from drlctl.agents.tuning.held_out import Chooser, HeldOut
+from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.messages import Decision
+from tests.agents.bundles import cost_models, make_bundle, record_observations
+from tests.agents.scenarios import short_scenario
+from tests.envs.profiles import make_profile
+
+SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
+SMALL_DQN = DQNConfig(buffer_size=2000, learning_starts=100, batch_size=32, gradient_steps=1, learning_rate=0.02)
+
+
+def _train(out_dir: Path, algo: Algorithm = "ppo", seed: int = 1, **changes: object) -> TrainResult:
+    scenario = short_scenario(20)
+    arguments: dict[str, object] = {
+        "timesteps": 512,
+        "num_envs": 16,
+        "config": SMALL_PPO if algo == "ppo" else SMALL_DQN,
+        "decisions": cost_models()[1].decisions,
+        "num_evaluations": 2,
+        "num_held_out": 4,
+    }
+    return train(scenario, make_profile(scenario), algo=algo, seed=seed, out_dir=out_dir, **{**arguments, **changes})  # type: ignore[arg-type]
+
+
+class Run(NamedTuple):
+    """One finished training run."""
+
+    algo: Algorithm
+    folder: Path
+    result: TrainResult
+    seen: list[CurvePoint]
+
+
+@pytest.fixture(scope="module", params=["ppo", "dqn"])
+def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    """A short run of each algorithm, shared by the tests that do not change it."""
+    folder, seen = tmp_path_factory.mktemp("run") / request.param, list[CurvePoint]()
+    return Run(request.param, folder, _train(folder, request.param, progress=seen.append), seen)
+
+
+def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
+    """A run's bundle loads, decides, and has its provenance."""
+    bundle = load_bundle(run.folder / BUNDLE_NAME)
+    assert bundle.manifest == run.result.bundle.manifest
+    assert bundle.manifest.algorithm == run.algo
+    assert bundle.manifest.provenance.timesteps == 512
+    assert bundle.manifest.catalogue_digest == decisions_digest(cost_models()[1].decisions)
+    policy = BundlePolicy(bundle)
+    decided: set[Decision] = {policy.decide(observation) for observation in record_observations(50)}
+    assert decided <= set(cost_models()[1].decisions)
+
+
+def test_the_curve_is_on_disk_as_it_was_reported(run: Run) -> None:
+    """The curve is the same on disk, in the result and in the calls of `progress`."""
+    lines = (run.folder / CURVE_NAME).read_bytes().splitlines()
+    assert [msgspec.json.decode(line, type=CurvePoint) for line in lines] == list(run.result.curve) == run.seen
+    assert [point.timesteps for point in run.seen] == [0, 256, 512]
+
+
+def _held_out() -> HeldOut:
+    scenario = short_scenario(20)
+    return HeldOut(scenario, make_profile(scenario), cost_models()[1].decisions, 4)
+
+
+def test_training_starts_as_the_generalist(run: Run) -> None:
+    """The first evaluation's cost is the generalist's."""
+    held_out = _held_out()
+    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(Generalist(held_out.cost_model)).mean())
+    assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
+
+
+@pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
+def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
+    """It does on request, and if the generalist's weights do not fit."""
+    first = _train(tmp_path, timesteps=128, config=msgspec.structs.replace(SMALL_PPO, network=network)).curve[0]
+    assert first.learned_cost == pytest.approx(first.rule_cost, rel=1e-9)
+
+
+def _poor_weights(**sizes: int) -> Weights:
+    shape, rng = msgspec.structs.replace(make_bundle().manifest.network, hidden_size=5, **sizes), np.random.default_rng(0)
+    arrays = {name: rng.normal(size=size).astype(np.float32) for name, size in shape.tensor_shapes().items()}
+    return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
+
+
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
+    """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
+    start, held_out = _poor_weights(), _held_out()
+    first = _train(tmp_path, algo, timesteps=128, start=start).curve[0]
+    assert first.rule_cost < first.learned_cost == pytest.approx(held_out.costs(network_chooser(ScoringNetwork(*start))).mean())
+    bundle = load_bundle(tmp_path / BUNDLE_NAME)
+    assert bundle.is_rule
+    np.testing.assert_allclose(held_out.costs_of(BundlePolicy(bundle)), held_out.costs_of(QueuePrice(held_out.cost_model)))
+
+
+def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
+    """The error has both sizes."""
+    with pytest.raises(InvalidBundle, match=r"state_size=3,.*needs.*state_size="):
+        _train(tmp_path, start=_poor_weights(state_size=3))
+
+
+def test_scores_name_the_static_policies(run: Run) -> None:
+    """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
+    scores = run.result.bundle.manifest.scores
+    assert scores.keys() == {"cloud-only", "device-only", "edge-only", "greedy", "learned", "queue-price"}
+    assert np.isfinite(list(scores.values())).all()
+
+
+def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None:
+    """The same seed gives the same curve, and another seed another one."""
+    again, other = (_train(tmp_path / str(seed), run.algo, seed=seed).curve for seed in (1, 2))
+    costs = [[point.learned_cost for point in curve] for curve in (run.result.curve, again, other)]
+    assert costs[0] == costs[1]
+    assert costs[0] != costs[2]
+
+
+def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A larger mean saving that comes from one lucky episode does not count."""
+    savings = iter([(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (2, 2, 2, 2)])
+    costs = HeldOut.costs
+
+    def scripted(held_out: HeldOut, choose: Chooser | None) -> np.ndarray:
+        return costs(held_out, choose) if choose else held_out.costs_of(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
+
+    monkeypatch.setattr("drlctl.agents.training.eval_callback.network_chooser", lambda *_: None)
+    monkeypatch.setattr(HeldOut, "costs", scripted)
+    result = _train(tmp_path, num_evaluations=4)
+    assert [point.is_best for point in result.curve] == [False, True, True, False, False]
+    assert result.bundle.manifest.scores["learned"] == result.curve[2].learned_cost
+    assert not result.bundle.is_rule
+
+
+class Crash(Exception):
+    """Raised in place of an interruption."""
+
+
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
+    """A resumed run continues from the last checkpoint, without missing or repeated evaluations."""
+
+    def crash_at_256(point: CurvePoint) -> None:
+        if point.timesteps == 256:
+            raise Crash
+
+    with pytest.raises(Crash):
+        _train(tmp_path, algo, num_evaluations=4, progress=crash_at_256)
+    with (tmp_path / CURVE_NAME).open("ab") as file:
+        file.write(b'{"timesteps": 3')  # as on a full disk
+    assert (tmp_path / CHECKPOINT_NAME).exists()
+    result = _train(tmp_path, algo, num_evaluations=4, resume=True)
+    assert [point.timesteps for point in result.curve] == [0, 128, 256, 384, 512]
+    assert len((tmp_path / CURVE_NAME).read_bytes().splitlines()) == 5
+    assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
+
+
+def test_a_finished_run_is_not_trained_again(run: Run) -> None:
+    """Resuming a finished run returns its result."""
+    again = _train(run.folder, run.algo, resume=True)
+    assert again.bundle.manifest == run.result.bundle.manifest
+    assert again.curve == run.result.curve
+
+
+def test_resuming_for_another_catalogue_is_refused(run: Run) -> None:
+    """A run folder cannot be resumed with other candidates."""
+    with pytest.raises(InvalidBundle, match="catalogue"):
+        _train(run.folder, run.algo, resume=True, decisions=cost_models()[1].decisions[::-1])

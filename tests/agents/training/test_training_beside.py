@@ -1,0 +1,137 @@
+"""Tests of a policy that decides requests and the tau (local steps per round) of a concurrent training job."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
+from drlctl.agents.training.train import TrainResult, train
+from drlctl.agents.wrappers.tau_env import leave_one_out_rewards
+from drlctl.envs.objective import Objective
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.runtime.errors import InvalidBundle, InvalidConfig
+from drlctl.runtime.profiling.profile import Profile
+from tests.agents.bundles import cost_models
+from tests.agents.scenarios import short_scenario
+from tests.envs.jobs import with_job
+from tests.envs.profiles import make_profile
+from tests.envs.simulation.vectorised.test_job_view import BESIDE
+
+
+def scenario() -> Scenario:
+    """A short scenario that rewards a decrease of the training loss."""
+    return msgspec.structs.replace(short_scenario(30), objective=Objective(loss_drop=3.0))
+
+
+def scenario_and_profile() -> tuple[Scenario, Profile]:
+    """The scenario and its profile, with a training job."""
+    return with_job(scenario(), make_profile(scenario()), BESIDE)
+
+
+def run(out_dir: Path, algo: Algorithm = "ppo", *, timesteps: int = 1024, resume: bool = False) -> TrainResult:
+    """A run with a few updates."""
+    config = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02) if algo == "ppo" else DQNConfig(learning_starts=64)
+    return train(
+        *scenario_and_profile(), algo=algo, seed=1, out_dir=out_dir, timesteps=timesteps, num_envs=16, config=config,
+        decisions=cost_models()[1].decisions, num_evaluations=2, num_held_out=4, resume=resume,
+    )  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of a run that all tests share."""
+    folder = tmp_path_factory.mktemp("run")
+    run(folder)
+    return folder
+
+
+def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
+    """Training starts with the fixed tau that costs least with the queue price."""
+    bundle, curve = load_bundle(folder / BUNDLE_NAME), (folder / "curve.jsonl").read_text().splitlines()
+    first = msgspec.json.decode(curve[0], type=dict[str, float | bool])
+    assert first["rule_cost"] == pytest.approx(bundle.manifest.scores["queue-price"])
+    fixed = {tau: bundle.manifest.scores[f"queue-price, tau {tau}"] for tau in BESIDE.taus}
+    assert bundle.manifest.cost_model.job is not None
+    assert bundle.manifest.cost_model.job.tau == min(fixed, key=fixed.__getitem__)
+    assert min(fixed.values()) == pytest.approx(bundle.manifest.scores["queue-price"])
+    assert bundle.manifest.scores["learned"] <= bundle.manifest.scores["queue-price"] + 1e-12
+
+
+def test_the_policy_decides_a_tau_when_one_is_due(folder: Path) -> None:
+    """The learned policy decides a tau exactly when an observation asks for one."""
+    policy, system = BundlePolicy(load_bundle(folder / BUNDLE_NAME)), EventSystem(*scenario_and_profile())
+    observation, with_tau = system.reset(3).observation, 0
+    while observation is not None:
+        decision = policy.decide(observation)
+        assert observation.job is not None
+        assert (decision.tau is not None) == observation.job.tau_due
+        with_tau += decision.tau is not None
+        observation = system.execute(decision).observation
+    assert with_tau > 1
+
+
+def test_another_action_set_is_refused(folder: Path) -> None:
+    """A bundle is refused for a scenario with other values of tau, or without a job."""
+    bundle = load_bundle(folder / BUNDLE_NAME)
+    bundle.check_taus(BESIDE.traits)
+    with pytest.raises(InvalidBundle, match="tau among 1, 5, 20, this scenario needs no tau"):
+        bundle.check_taus(None)
+    with pytest.raises(InvalidBundle, match="this scenario needs tau among 1, 5;"):
+        bundle.check_taus(msgspec.structs.replace(BESIDE, taus=(1, 5)).traits)
+
+
+def test_a_tau_network_needs_a_job(folder: Path, tmp_path: Path) -> None:
+    """A bundle must have a tau network if and only if its cost model has a job."""
+    bundle = load_bundle(folder / BUNDLE_NAME)
+    plain = {name: array for name, array in bundle.arrays.items() if not name.startswith("tau_")}
+    without = Bundle(manifest=msgspec.structs.replace(bundle.manifest, tau_network=None), arrays=plain)
+    with pytest.raises(InvalidBundle, match="tau network"):
+        load_bundle(save_at(without, tmp_path / "without"))
+
+
+def save_at(bundle: Bundle, path: Path) -> Path:
+    """Save a bundle and return its path."""
+    save_bundle(bundle, path)
+    return path
+
+
+def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
+    """The phases for requests and for tau form one curve, and a run can be resumed after either of them."""
+    curve = [msgspec.json.decode(line, type=CurvePoint).timesteps for line in (folder / "curve.jsonl").read_text().splitlines()]
+    assert curve[0] == 0
+    assert curve == sorted(curve)
+    assert min(curve[1:]) <= 512 < max(curve)
+    whole = load_bundle(folder / BUNDLE_NAME)
+    copied = shutil.copytree(folder, tmp_path / "copied")
+    assert run(copied, resume=True).bundle.manifest.digest == whole.manifest.digest
+    (copied / TAUS_NAME).unlink()
+    again = run(copied, resume=True)
+    assert again.curve[-1].timesteps == curve[-1]
+
+
+def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
+    """With DQN for requests, the bundle also has a tau network, which PPO trains."""
+    bundle = run(tmp_path, "dqn", timesteps=256).bundle
+    assert bundle.manifest.algorithm == "dqn"
+    assert bundle.tau_network() is not None
+
+
+def test_incomplete_groups_are_refused(tmp_path: Path) -> None:
+    """The number of environments must be a multiple of the group size."""
+    with pytest.raises(InvalidConfig, match="groups of 8"):
+        train(*scenario_and_profile(), out_dir=tmp_path, timesteps=8, num_envs=12)
+
+
+def test_rewards_are_relative_to_the_group() -> None:
+    """A reward is relative to the mean of the other seven environments in its group."""
+    rewards = np.concatenate([[8.0, *np.zeros(7)], np.full(8, 3.0)])
+    assert leave_one_out_rewards(rewards).tolist() == pytest.approx([8.0, *np.full(7, -8 / 7), *np.zeros(8)])

@@ -1,0 +1,137 @@
+"""Tests of a learner's candidates: who may sign them, the shadow, the trial, and the way back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from scipy import stats
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import save_bundle
+from drlctl.envs.objective import Objective
+from drlctl.runtime.errors import InvalidBundle, InvalidConfig
+from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
+from drlctl.serving.controller.bundle_source import BundleSource
+from drlctl.serving.controller.decisions import LoadedPolicy, prepare
+from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Rollout, is_candidates, trial_verdict
+from drlctl.serving.drift import slowed
+from tests.drlctl.serving.world import rule_bundle, share_on, supervised, true_model
+
+
+def for_edge(slowdown: float) -> LoadedPolicy:
+    return prepare(rule_bundle(slowed(true_model(), {"device": 1, "edge": slowdown, "cloud": 1})))
+
+
+@pytest.mark.parametrize(
+    ("costs", "result"),
+    [
+        ([0.9] * 11, None),
+        ([0.9] * 12, "accepted"),
+        ([0.82, 1.22] * 6, "accepted"),  # 2 % more, with a standard error of 6 %
+        ([1.01, 1.03] * 6, "rolled_back"),  # 2 % more, with one of 0.3 %
+        ([0.7, 1.5] * 6, "rolled_back"),  # 10 % more is too much, even if it may be chance
+        ([2.0, 1.0, 2.0], None),
+        ([2.0] * 3, "rolled_back"),
+    ],
+)
+def test_the_verdict_of_a_trial(costs: list[float], result: str | None) -> None:
+    verdict = trial_verdict([(1.0, cost) for cost in costs])
+    assert (verdict and verdict.result) == result
+    assert stats.t.ppf(0.95, NUM_PAIRS - 1) == pytest.approx(T_95, abs=1e-3)
+
+
+@pytest.mark.parametrize(("cost", "is_of_policy", "reason"), [(1.2, True, "measured cost"), (1.0, False, "too few")])
+def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_of_policy: bool, reason: str) -> None:
+    rollout = Rollout(miss_cost=4.0)
+    for _ in range(SHADOW_REQUESTS):
+        rollout.shadowed(1.0, 1.0, is_drifting=False)
+    rollout.ended(0, 1e6, is_of_policy=True)
+    while rollout.verdict is None:
+        turn = rollout.next_turn(is_drifting=False)
+        rollout.ended(turn, cost if is_candidates(turn) else 1.0, is_of_policy)
+    assert rollout.verdict.result == "rolled_back"
+    assert reason in rollout.verdict.reason
+
+
+def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:
+    supervisor, world = supervised()
+    world.slowdowns = {"edge": 15}
+    world.run(5)
+    supervisor.offer(candidate := for_edge(15))
+    assert {each.decided_by for each in world.run(9)} == {"fallback"}, "in the shadow it decides nothing"
+    assert {each.decided_by for each in world.run(10)} == {"fallback", "controller"}
+    assert "on trial" in supervisor.learning
+    world.run(45)
+    assert supervisor.loaded is candidate
+    assert {each.decided_by for each in world.run(5)} == {"controller"}
+    supervisor.replace(operators := prepare(rule_bundle()))
+    assert supervisor.loaded is operators
+
+
+@pytest.mark.parametrize(("wrong", "reason"), [("speed", "other machines"), ("policy", "predicted cost")])
+def test_the_shadow_rejects_a_candidate_before_it_decides(wrong: str, reason: str) -> None:
+    supervisor, world = supervised()
+    supervisor.offer(for_edge(15) if wrong == "speed" else prepare(rule_bundle(replace(true_model(), queue_factors=(0, 1e4, 1e4)))))
+    assert share_on("edge", world.run(15)) == 1
+    assert "rejected" in supervisor.learning
+    assert reason in supervisor.learning
+
+
+def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
+    supervisor, world = supervised()
+    before, usual = supervisor.loaded, world.run(1)[0].decision
+    world.hidden_joules = lambda answer: 0.0 if answer.decision == usual else 5.0
+    second_best = QueuePrice(true_model().restrict([each for each in true_model().decisions if each != usual]))
+    supervisor.offer(prepare(rule_bundle())._replace(policy=second_best))
+    assert any(each.decision != usual for each in world.run(30))
+    assert "rolled back" in supervisor.learning
+    assert supervisor.loaded is before
+    assert {each.decision for each in world.run(10)} == {usual}
+
+
+def test_a_candidate_may_not_change_scenario_objective_or_accuracies() -> None:
+    supervisor, model = supervised()[0], true_model()
+    for bundle in (
+        rule_bundle(replace(model, link_ranges=())),
+        rule_bundle(replace(model, edge_s=(1e9,) * model.num_exit_paths)),
+        rule_bundle(scenario="other"),
+        rule_bundle(replace(model, objective=Objective(miss=0.0))),
+        rule_bundle(replace(model, expected_error=(0.0,) * model.num_exit_paths)),
+        rule_bundle(model.restrict(model.decisions[1:])),
+    ):
+        with pytest.raises(InvalidBundle):
+            supervisor.offer(prepare(bundle))
+    assert not supervisor.is_testing
+
+
+def test_a_learner_is_trusted_for_new_candidates_of_its_scenario_only(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    for folder in (keys, tmp_path / "learner"):
+        make_keys(folder)
+    key, source = Keyring(tmp_path / "learner").own, BundleSource(tmp_path / "bundle", tmp_path, keys)
+    save_bundle(rule_bundle(), source.bundle, Keyring(keys).own)
+    operators = source.operators()
+
+    def offer(year: int) -> LoadedPolicy | None:
+        save_bundle(rule_bundle(made_at=f"{year}-01-01T00:00:00+00:00"), tmp_path / "candidate", key)
+        return source.new_candidate(operators)
+
+    with pytest.raises(InvalidConfig, match="one scenario"):
+        allow(keys, "learner", key.public, ("learner",))
+    allow(keys, "learner", key.public, ("learner",), "other")
+    with pytest.raises(InvalidBundle, match="--role learner --scenario congested"):
+        offer(2023)
+    allow(keys, "learner", key.public, ("learner",), "congested")
+    source.remember(offer(2023), of_learner=True)
+    assert source.new_candidate(operators) is None
+    for year, reason in ((2022, "was in use"), (2999, "future")):
+        with pytest.raises(InvalidBundle, match=reason):
+            offer(year)
+    assert source.operators().digest == operators.digest, "the controller can still start"
+    with pytest.raises(InvalidBundle, match="not trusted"):
+        BundleSource(tmp_path / "candidate", keys=keys).operators()
+    revoke(keys, "learner")
+    with pytest.raises(InvalidBundle, match="not signed by a learner"):
+        offer(2024)
