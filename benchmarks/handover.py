@@ -24,7 +24,7 @@ from drlctl.runtime.messages import Decision, Failure, Result, Work
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import launch_node
 from drlctl.runtime.node.process import NodeConfig
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.link_rates import ConstantRate

@@ -26,7 +26,7 @@ from drlctl.runtime.host.steal import StealMeter
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.loading import measure_loading
-from drlctl.runtime.protocol.model_memory import ModelMemory
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
-from drlctl.runtime.protocol.trends import next_trends
+from drlctl.runtime.protocol.reports.trends import next_trends
 
 JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
 """Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""

@@ -16,7 +16,7 @@ from drlctl.runtime.config import range_text
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import TierConfig
 from drlctl.runtime.training.aggregation import AGGREGATORS
 from drlctl.runtime.training.compress import COMPRESSORS

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray
-from drlctl.runtime.protocol.trends import LEAST_GAP_S
+from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",

@@ -1,8 +1,8 @@
 """Tenants of a node: their shares, rate limits and deadlines, and refusals of their jobs.
 
-share of the worker       weight             runtime/protocol/fair_queue.py
+share of the worker       weight             runtime/protocol/queue/fair_queue.py
 rate limit                rate and burst     TokenBucket
-deadline                  deadline_s         admission control, runtime/protocol/tenant_queue.py
+deadline                  deadline_s         admission control, runtime/protocol/queue/tenant_queue.py
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
-    """Moving averages over the device's last 32 or so requests, this one included (runtime/protocol/trends.py)."""
+    """Moving averages over the device's last 32 or so requests, this one included (runtime/protocol/reports/trends.py)."""
 
     num_requests: Count = 0
     """Requests so far; 0 if the trends are unknown."""
@@ -127,7 +127,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_in_flight: int
     """Other unfinished requests of this device."""
     arrival_rate_per_s: NotNegative
-    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/node/device_machine.py)."""
+    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/node/device/machine.py)."""
     nodes: tuple[NodeView, NodeView, NodeView]
     """device, edge, cloud"""
     links: tuple[LinkView, LinkView]

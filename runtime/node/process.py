@@ -40,17 +40,15 @@ from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport, Tier
 from drlctl.runtime.messages.common import Fraction, NotNegative
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
-from drlctl.runtime.node.compute_worker import ComputeWorker, DelayLine
-from drlctl.runtime.node.device_machine import DeviceMachine, Fallback
-from drlctl.runtime.node.edge_machine import EdgeMachine
-from drlctl.runtime.node.input_inspector import Inspector
-from drlctl.runtime.node.model_loader import ModelLoader
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.device.machine import DeviceMachine, Fallback
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.provision import ModelSources, Provision, provide
 from drlctl.runtime.node.roaming_machine import RoamingDevice
-from drlctl.runtime.node.service_copier import ServiceCopier
-from drlctl.runtime.protocol.connection import Connection, Downstream
-from drlctl.runtime.protocol.edge_choice import EdgeChoice
+from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
+from drlctl.runtime.node.workers.input_inspector import Inspector
+from drlctl.runtime.node.workers.model_loader import ModelLoader
+from drlctl.runtime.node.workers.service_copier import ServiceCopier
 from drlctl.runtime.protocol.events import (
     Announced,
     ConnectionChanged,
@@ -81,8 +79,10 @@ from drlctl.runtime.protocol.events import (
     UseEdges,
 )
 from drlctl.runtime.protocol.identity import ForOneVersion, HostedModels, Identity
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
-from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess

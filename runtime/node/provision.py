@@ -19,7 +19,7 @@ from drlctl.runtime.files import cache_dir
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.protocol.model_memory import ModelMemory
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 

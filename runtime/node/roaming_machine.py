@@ -1,4 +1,4 @@
-"""The state machine of a device that can change its edge (runtime/protocol/edge_choice.py).
+"""The state machine of a device that can change its edge (runtime/protocol/peers/edge_choice.py).
 
 New requests go to the new edge at once. The former edge finishes those that it has, and is then released. If it is lost before, they are
 decided again, like all requests of a lost tier. Messages to and from edges have the edge's address as their peer.
@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 
 from drlctl.runtime.messages import Chunk, Failure, Leaving, Offer, Result, StatusReport, Trends, local_id
-from drlctl.runtime.node.device_machine import DeviceMachine
-from drlctl.runtime.protocol.connection import Connection
-from drlctl.runtime.protocol.edge_choice import Edge, EdgeChoice
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Instruction, Note, Received, Send
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.edge_choice import Edge, EdgeChoice
 from drlctl.runtime.transport.frames import to_frames
 
 

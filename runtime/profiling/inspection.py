@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.difficulty_fit import NUM_FOLDS
 from drlctl.runtime.models.difficulty import fit_difficulty, supports_difficulty
-from drlctl.runtime.node.input_inspector import inspect_input
+from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.profiling.profile import DifficultyProfile, write_levels
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import pack

@@ -25,12 +25,12 @@ from drlctl.runtime.messages import (
     TakenOver,
     TakeOver,
 )
-from drlctl.runtime.protocol.artifacts import Distribution
-from drlctl.runtime.protocol.edge_choice import ASK_S, MAX_UNANSWERED
 from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.result_cache import RequestCache
-from drlctl.runtime.protocol.status import StatusReporter
+from drlctl.runtime.protocol.loading.distribution import Distribution
+from drlctl.runtime.protocol.peers.edge_choice import ASK_S, MAX_UNANSWERED
+from drlctl.runtime.protocol.reports.status import StatusReporter
+from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.transport.frames import to_frames
 
 USED_S = (MAX_UNANSWERED + 1) * ASK_S

@@ -8,7 +8,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache import Fingerprint, Question
 from drlctl.runtime.inference.filter import FilterResult
 from drlctl.runtime.messages import Breakdown, DecidedBy, Decision, Observation, Reused, Span, Tier
-from drlctl.runtime.protocol.streams import StreamName
+from drlctl.runtime.protocol.reuse.streams import StreamName
 from drlctl.runtime.transport.codecs.payload import Payload
 
 NOTHING = Payload()

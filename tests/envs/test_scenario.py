@@ -16,7 +16,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import DataSpec
 from drlctl.runtime.models.datasets import BUILT_IN
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 

@@ -7,11 +7,11 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Pong, StartEpisode, Submit, TensorSpec, Tier, Work
-from drlctl.runtime.node.device_machine import DeviceMachine, Fallback
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.connection import Connection, Downstream
+from drlctl.runtime.node.device.machine import DeviceMachine, Fallback
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.links import EmulatedLink

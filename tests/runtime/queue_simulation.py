@@ -11,7 +11,7 @@ import numpy as np
 from drlctl.runtime.inference.batching import BatchKey
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, RefusalReason
 from drlctl.runtime.protocol.events import Run, RunMeasure
-from drlctl.runtime.protocol.tenant_queue import TenantQueue
+from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.transport.codecs.payload import Payload
 
 KEY = BatchKey(model="m", variant="fp32", start=0, stop=1, exit=None)

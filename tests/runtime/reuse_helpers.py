@@ -12,12 +12,12 @@ from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import FilterConfig, RelevanceModel
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
-from drlctl.runtime.node.device_machine import DeviceMachine
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.connection import Connection, Downstream
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.protocol_helpers import CONTROLLER, LOGITS, decision, hear_from_above, make_identity, received, sent, tiny_manifest
 

@@ -10,7 +10,7 @@ import numpy as np
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.links import LocalMessage
 from drlctl.runtime.messages import DecidedBy, Decision, JobView, Observation, Outcome
-from drlctl.runtime.node.device_machine import DeviceMachine
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Send
 from drlctl.runtime.protocol.task import DeviceTask
 from drlctl.runtime.transport.codecs.payload import Payload

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from drlctl.runtime.messages import Message
-from drlctl.runtime.protocol.connection import Connection, Downstream
 from drlctl.runtime.protocol.events import Send, Source
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.links import EmulatedLink
 

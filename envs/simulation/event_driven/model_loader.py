@@ -1,4 +1,4 @@
-"""Loading and storing of model files in virtual time, in place of the threads of runtime/node/model_loader.py."""
+"""Loading and storing of model files in virtual time, in place of the threads of runtime/node/workers/model_loader.py."""
 
 from __future__ import annotations
 

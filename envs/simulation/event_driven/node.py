@@ -15,7 +15,7 @@ from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoade
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
     DropHeld,
     Event,

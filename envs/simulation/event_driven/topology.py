@@ -14,13 +14,13 @@ from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoade
 from drlctl.envs.simulation.event_driven.node import Receiver, Route, SimulatedNode
 from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.node.edge_machine import EdgeMachine
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.connection import Downstream
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import Source
 from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.model_memory import ModelMemory
-from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
+from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.links import EmulatedLink
 

@@ -5,7 +5,7 @@
     uplink    rate of the last acknowledged payload; bytes that are decided but not yet acknowledged
     wan       rate as the edge knew it at the time of its last heartbeat; bytes of unfinished requests
 
-If an idle link's rate is old, a probe measures it, as nodes do (runtime/protocol/connection.py).  The probe's bytes are not simulated.
+If an idle link's rate is old, a probe measures it, as nodes do (runtime/protocol/peers/connection.py).  The probe's bytes are not simulated.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row, Waiti
 from drlctl.envs.simulation.vectorised.setup import COUNT_BITS, COUNT_MASK, Need, Setup
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.messages import Trends
-from drlctl.runtime.protocol.connection import PROBE_AFTER_S
-from drlctl.runtime.protocol.trends import next_trends
+from drlctl.runtime.protocol.peers.connection import PROBE_AFTER_S
+from drlctl.runtime.protocol.reports.trends import next_trends
 
 _COUNT_SHIFTS = COUNT_BITS * np.arange(4)[:, None]
 

@@ -21,7 +21,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Tier
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 

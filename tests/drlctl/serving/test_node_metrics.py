@@ -14,8 +14,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.ended_requests import MAX_KINDS, EndedRequests
+from drlctl.runtime.node.device.totals import MAX_KINDS, EndedRequests
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.task import DeviceTask
 from drlctl.serving.node import LIVE_S, NodeHealth
 from drlctl.serving.node_metrics import EVENTS, NODE_METRICS, RESULTS

@@ -15,7 +15,7 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import TIERS, Breakdown, Decided, DeviceReport, Ended, Message, NodeTelemetry, Observation, Outcome
-from drlctl.runtime.protocol.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.serving.controller.decisions import prepare

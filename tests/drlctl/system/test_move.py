@@ -22,7 +22,7 @@ from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
 from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.process import Node, NodeConfig
-from drlctl.runtime.protocol.edge_choice import UNTRUSTED
+from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

@@ -20,7 +20,7 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Overheads
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 from tests.envs.busy import busy_scenario, without_admission

@@ -14,13 +14,11 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Tier, UpdateHeader
-from drlctl.runtime.node.device_machine import DeviceMachine
-from drlctl.runtime.node.edge_machine import EdgeMachine
-from drlctl.runtime.node.input_inspector import Inspector
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.roaming_machine import RoamingDevice
-from drlctl.runtime.protocol.connection import Connection, Downstream
-from drlctl.runtime.protocol.edge_choice import EdgeChoice
+from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.protocol.events import (
     Computed,
     ComputedBatch,
@@ -49,8 +47,10 @@ from drlctl.runtime.protocol.events import (
     UseEdges,
 )
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
-from drlctl.runtime.protocol.streams import Streams
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
+from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps, Prepare, Prepared
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import pack

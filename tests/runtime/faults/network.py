@@ -16,7 +16,7 @@ import msgspec
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Refused, Submit
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered, UseEdges
 from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
 from tests.runtime.faults import machines

@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import Offer
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.roaming_machine import RoamingDevice
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal

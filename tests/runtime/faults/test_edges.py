@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from drlctl.runtime.messages import Offer, Redirect
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
+from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.transport.frames import to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process

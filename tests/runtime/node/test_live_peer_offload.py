@@ -16,7 +16,7 @@ import pytest
 from drlctl.runtime.messages import Decision, Failure, Outcome, Result, Submit, Work
 from drlctl.runtime.node.launch import RunningNodes, launch_node, launch_nodes
 from drlctl.runtime.node.process import NodeConfig
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

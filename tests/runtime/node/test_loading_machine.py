@@ -21,13 +21,13 @@ from drlctl.runtime.messages import (
     Result,
     Work,
 )
-from drlctl.runtime.node.device_machine import DeviceMachine
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.artifact_client import ASK_AGAIN_S
-from drlctl.runtime.protocol.connection import Connection, Downstream
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Instruction, KeepFile, PartRead, ReadPart, RunMeasure, Send
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.model_memory import ModelMemory
+from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime.distribution_helpers import (

@@ -25,7 +25,7 @@ from drlctl.runtime.messages import (
     client_of,
 )
 from drlctl.runtime.protocol.events import CutOff, DropHeld, MeasuredRun, Note, Run, RunMeasure, Send, Undelivered
-from drlctl.runtime.protocol.measurements import MAX_MEASUREMENTS
+from drlctl.runtime.protocol.queue.measurements import MAX_MEASUREMENTS
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,

@@ -10,12 +10,12 @@ from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, segment_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
-from drlctl.runtime.node.device_machine import DeviceMachine
-from drlctl.runtime.node.node_machine import NodeMachine
-from drlctl.runtime.protocol.connection import Connection, Downstream
-from drlctl.runtime.protocol.estimates import TimeAbove, expected_wait_s
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.queue.estimates import TimeAbove, expected_wait_s
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, features, image, received, runs, sent, tick
 

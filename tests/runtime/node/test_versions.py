@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation, Outcome, Pong, Submit, Tier, Work
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Instruction
-from tests.runtime.protocol.test_peer_offload import LEFT, RIGHT, beside, busy_edge, given_to
+from tests.runtime.protocol.peers.test_handover import LEFT, RIGHT, beside, busy_edge, given_to
 from tests.runtime.protocol_helpers import decision, image, make_device, make_node, received, runs, sent, submit, tiny_manifest, work
 
 OWN = tiny_manifest().version

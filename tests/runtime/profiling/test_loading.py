@@ -9,7 +9,7 @@ import pytest
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.profiling.loading import measure_loading, split_load_s
-from drlctl.runtime.protocol.model_memory import ModelMemory
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 
 
 def test_loading_time_is_divided_into_session_and_stages() -> None:

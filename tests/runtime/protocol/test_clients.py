@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import Ack, Decided, EpisodeStarted, Failure, Outcome, Result, Span, StartEpisode, Work, request_id_of
-from drlctl.runtime.node.edge_machine import EdgeMachine
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
-from drlctl.runtime.protocol.connection import Connection, Downstream
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, UseControllers
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import Failure, Outcome, Result, Span
-from drlctl.runtime.node.node_machine import NodeMachine
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Run, Send
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (

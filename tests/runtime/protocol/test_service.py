@@ -15,12 +15,12 @@ from drlctl.runtime.inference.cache.fingerprint import Fingerprint
 from drlctl.runtime.inference.cache.pages import read_page, write_page
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import TakenOver, TakeOver
-from drlctl.runtime.node.edge_machine import EdgeMachine
-from drlctl.runtime.protocol.connection import Downstream
+from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import CopyEnded, ModelCopied
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.model_memory import ModelMemory
-from drlctl.runtime.protocol.result_cache import RequestCache
+from drlctl.runtime.protocol.loading.model_memory import ModelMemory
+from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from tests.runtime.distribution_helpers import GRAPH_BYTES, WEIGHTS_BYTES, loadable_manifest, loaded, loads, stored
 from tests.runtime.faults.messages import mutated
 from tests.runtime.protocol_helpers import LOGITS, decision, make_identity, received, sent, tiny_manifest

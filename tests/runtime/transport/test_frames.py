@@ -82,7 +82,7 @@ from drlctl.runtime.messages import (
     Wanted,
     Work,
 )
-from drlctl.runtime.protocol.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, MAX_TENSOR_BYTES, from_frames, num_bytes, seal, to_frames, unseal

@@ -9,7 +9,7 @@ import pytest
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Outcome
-from drlctl.runtime.protocol.peer_offload import HandoverConfig
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 from tests.envs.simulation.event_driven.episodes import EDGE_ONLY, outcomes_with, steady

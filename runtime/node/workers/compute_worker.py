@@ -1,0 +1,301 @@
+"""The compute thread of a node, and the thread that delays messages on emulated links.
+
+Both put their results into a deque and wake the poll loop. Neither uses a socket. The poll loop itself computes jobs that take less
+time than passing them to the thread would be worth (`ComputeWorker.is_quick`).
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, SystemFailure
+from drlctl.runtime.host.durations import ShortestDurations, SmoothedDurations
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.inference.batching import affine_batch_s
+from drlctl.runtime.inference.early_exit import run_segment
+from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.messages import client_of
+from drlctl.runtime.pictures import load_formats
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
+from drlctl.runtime.protocol.queue.measurements import MEASURING_S
+from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked, pack, unpack
+from drlctl.runtime.transport.codecs.raw import spec_of
+
+WARM_UP_RUNS = 3
+"""Most runs before a measurement."""
+WARM_UP_S = 5e-3
+"""Time after which one of these runs is the last."""
+QUICK_S = 2e-3
+"""Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
+2 ms delays a heartbeat by less than a link's jitter."""
+
+
+Job = Run | RunBatch | RunMeasure
+Done = Computed | ComputedBatch | MeasuredRun
+
+
+class _Decoding(NamedTuple):
+    """Duration of the decoding of a picture file."""
+
+    took_s: float
+    reference_s: float
+    """As measured on the host that built the model. Emulated tiers multiply it."""
+
+
+NOT_DECODED = _Decoding(0.0, 0.0)
+
+
+class ComputeWorker(JobThread[Job, Done]):
+    """Computes segments one after another in its own thread. On emulated tiers it waits until the tier would be done."""
+
+    def __init__(self, engines: Mapping[str, Engine], wake: Callable[[], None]) -> None:
+        super().__init__("compute", self.perform, wake)
+        self._engines = engines
+        if any(engine.manifest.pictures for engine in engines.values()):
+            load_formats()
+        self._runs, self._codecs = SmoothedDurations(), ShortestDurations()
+        self._busy_s, self._began_at_s = 0.0, 0.0
+
+    def is_quick(self, job: Job) -> bool:
+        """Whether the job should run on the caller's thread: by the duration of earlier runs.
+
+        It never does on emulated tiers, nor with tensors of an unusual size, which may take any time.
+        """
+        rows = job.rows if isinstance(job, RunBatch) else (job,)
+        first = rows[0]
+        if not isinstance(first, Run) or first.slowdown > 1 or self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= QUICK_S:
+            return False
+        info = self._engines[first.model].manifest.variants[first.variant]
+        return not info.varying or all(isinstance(row, Run) and row.payload.specs == info.cuts[first.start] for row in rows)
+
+    def perform(self, job: Job) -> Done:
+        """Perform a job on the caller's thread."""
+        self._began_at_s = time.perf_counter()
+        try:
+            match job:
+                case Run():
+                    return self.compute(job)
+                case RunBatch():
+                    return self.compute_batch(job)
+                case RunMeasure():
+                    return self._measure(job)
+        finally:
+            self._busy_s, self._began_at_s = self.busy_s(), 0.0
+
+    def busy_s(self) -> float:
+        """Total duration of all jobs so far, the running one included. Safe to call from any thread."""
+        began_at_s = self._began_at_s
+        return self._busy_s + (time.perf_counter() - began_at_s if began_at_s else 0.0)
+
+    def compute(self, job: Run) -> Computed:
+        """Decode, compute and encode on the caller's thread. On emulated tiers this takes the tier's time."""
+        started_at_s = time.perf_counter()
+        try:
+            unpacked = unpack(job.payload)
+            tensors, decoding = self._read(job, unpacked.tensors)
+            answer = run_segment(self._engines[job.model], job.variant, job.start, job.stop, job.exit, job.early, tensors)
+            payload = pack(answer.tensors, IDENTITY if answer.exit is not None else job.codec)
+        except (InvalidInput, MalformedMessage) as exc:
+            return _failed(job, started_at_s, str(exc), bad_input=True)
+        except DrlctlError as exc:
+            return _failed(job, started_at_s, str(exc))
+        except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this request only, not the node
+            return _failed(job, started_at_s, f"{type(exc).__name__}: {exc}")
+        codec_s, overran = _codec_s(job, unpacked, payload) + decoding.took_s, False
+        self._runs.add(_segment(job), time.perf_counter() - started_at_s)
+        if job.slowdown > 1:
+            least_codec_s = self._least_codec_s(job, answer.tensors, payload, codec_s - decoding.took_s) + decoding.reference_s
+            codec_s = max(codec_s, job.slowdown * least_codec_s)
+            overran = not self._pace(started_at_s + job.slowdown * (answer.reference_s + least_codec_s))
+        finished_at_s = time.perf_counter()
+        return Computed(
+            request_id=job.request_id,
+            payload=payload,
+            exit=answer.exit,
+            started_at_s=started_at_s,
+            finished_at_s=finished_at_s,
+            at_s=finished_at_s,
+            codec_s=min(codec_s, finished_at_s - started_at_s),
+            overran=overran,
+            batch=int(job.start < job.stop),
+        )
+
+    def compute_batch(self, job: RunBatch) -> ComputedBatch:
+        """`compute` for all rows as a batch. If that fails, rows are computed one by one, so that only invalid ones fail."""
+        first, started_at_s = job.rows[0], time.perf_counter()
+        try:
+            unpacked = [unpack(row.payload) for row in job.rows]
+            read = [self._read(row, one.tensors) for row, one in zip(job.rows, unpacked, strict=True)]
+            inputs = [tensors for tensors, _ in read]
+            outputs = self._engines[first.model].run_batch(first.variant, first.start, first.stop, first.exit, inputs)
+            payloads = [
+                pack(tensors, IDENTITY if row.exit is not None else row.codec) for row, tensors in zip(job.rows, outputs, strict=True)
+            ]
+        except Exception:  # noqa: BLE001  # computing the rows one by one shows which of them fail
+            return self._one_by_one(job)
+        codec_s = [_codec_s(row, one, payload) for row, one, payload in zip(job.rows, unpacked, payloads, strict=True)]
+        total_codec_s, overran = sum(codec_s) + sum(decoding.took_s for _, decoding in read), False  # each row waits for those of all
+        self._runs.add(_segment(first, len(job.rows)), time.perf_counter() - started_at_s)
+        if first.slowdown > 1:
+            rows = zip(job.rows, outputs, payloads, codec_s, strict=True)
+            least_codec_s = sum(self._least_codec_s(row, tensors, payload, took_s) for row, tensors, payload, took_s in rows)
+            least_codec_s += sum(decoding.reference_s for _, decoding in read)
+            total_codec_s = max(total_codec_s, first.slowdown * least_codec_s)
+            alone_s = self._engines[first.model].manifest.reference_s(first.variant, first.start, first.stop, first.exit)
+            reference_s = affine_batch_s(alone_s, job.fixed_fraction, len(job.rows))
+            overran = not self._pace(started_at_s + first.slowdown * (reference_s + least_codec_s))
+        finished_at_s = time.perf_counter()
+        computed = tuple(
+            Computed(
+                request_id=row.request_id,
+                payload=payload,
+                exit=row.exit,
+                started_at_s=started_at_s,
+                finished_at_s=finished_at_s,
+                at_s=finished_at_s,
+                codec_s=min(total_codec_s, finished_at_s - started_at_s),
+                batch=len(job.rows),
+            )
+            for row, payload in zip(job.rows, payloads, strict=True)
+        )
+        return ComputedBatch(rows=computed, at_s=finished_at_s, overran=overran)
+
+    def _one_by_one(self, job: RunBatch) -> ComputedBatch:
+        rows = tuple(self.compute(row) for row in job.rows)
+        return ComputedBatch(rows=rows, at_s=rows[-1].at_s)  # each row has its own `overran`
+
+    def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], _Decoding]:
+        """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
+        if job.start or len(tensors) != 1 or tensors[0].ndim != 1:
+            return tensors, NOT_DECODED
+        manifest, (file,) = self._engines[job.model].manifest, tensors
+        if manifest.pictures is None or not manifest.is_file((spec_of(file),)):
+            return tensors, NOT_DECODED
+        started_at_s = time.perf_counter()
+        picture = manifest.decode(file)
+        return [picture], _Decoding(time.perf_counter() - started_at_s, manifest.pictures.reference_s(file.size))
+
+    def _least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
+        key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
+        again = (lambda: _codec_s(job, unpack(job.payload), pack(tensors, payload.codec))) if took_s else None
+        return self._codecs.add(key, took_s, again)
+
+    def _pace(self, until_s: float) -> bool:
+        """Wait until the emulated tier would be done; False if that time has passed already."""
+        rest_s = until_s - time.perf_counter()
+        if rest_s <= 0:
+            return False
+        self.stopping.wait(rest_s)
+        return True
+
+    def _measure(self, job: RunMeasure) -> MeasuredRun:
+        tier_s: list[float] = []
+        host_s: list[float] = []
+        engine = self._engines[job.model]
+        try:
+            inputs = random_inputs(engine.manifest.variants[job.variant], job.start, np.random.default_rng(0))
+            began_s, warm_ups = time.perf_counter(), 0
+            while len(host_s) < job.repeats:
+                if self.stopping.is_set():
+                    raise SystemFailure("the node is stopping")
+                start_s = time.perf_counter()
+                if host_s and start_s - began_s > MEASURING_S:
+                    break
+                engine.run(job.variant, job.start, job.stop, job.exit, inputs)
+                host_end_s = time.perf_counter()
+                if warm_ups == 0 or (warm_ups < WARM_UP_RUNS and host_end_s - began_s < WARM_UP_S):
+                    warm_ups += 1
+                    continue
+                self._pace(start_s + job.pace_s)
+                host_s.append(host_end_s - start_s)
+                tier_s.append(time.perf_counter() - start_s)
+        except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this measurement only, not the node
+            return MeasuredRun(request_id=job.request_id, tier_s=(), host_s=(), at_s=time.perf_counter(), error=str(exc))
+        return MeasuredRun(request_id=job.request_id, tier_s=tuple(tier_s), host_s=tuple(host_s), at_s=time.perf_counter())
+
+
+class DelayLine:
+    """Delays Sends until their release times, in its own thread."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._heap: list[tuple[float, int, Send]] = []
+        self._order = itertools.count()
+        self._changed = threading.Condition()
+        self._closed = False
+        self.released: deque[Send] = deque()
+        self._thread = threading.Thread(target=self._loop, name="delay-line", daemon=True)
+        self._thread.start()
+
+    def hold(self, send: Send) -> None:
+        """Release a message at its time. Messages with the same release time keep their order."""
+        with self._changed:
+            heapq.heappush(self._heap, (send.release_at_s, next(self._order), send))
+            if self._heap[0][2] is send:
+                self._changed.notify()
+
+    def drop(self, client: int) -> None:
+        """Remove the delayed messages of a client's requests, also from `released`."""
+        with self._changed:
+            self._heap = [entry for entry in self._heap if client_of(entry[2].request_id) != client]
+            heapq.heapify(self._heap)
+            kept = [send for send in self.released if client_of(send.request_id) != client]
+            self.released.clear()
+            self.released.extend(kept)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether no message about a request waits."""
+        with self._changed:
+            return not self.released and all(send.request_id < 0 for _, _, send in self._heap)
+
+    def close(self) -> None:
+        """Stop the thread. Safe to call twice."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify()
+        self._thread.join()
+
+    def _loop(self) -> None:
+        while True:
+            with self._changed:
+                if self._closed:
+                    return
+                rest_s = self._heap[0][0] - time.perf_counter() if self._heap else None
+                if rest_s is None or rest_s > 0:
+                    self._changed.wait(rest_s)
+                    continue
+                self.released.append(heapq.heappop(self._heap)[2])
+            self._wake()
+
+
+def _segment(job: Run, num_rows: int = 1) -> tuple[object, ...]:
+    return job.model, job.variant, job.start, job.stop, job.exit, job.codec, num_rows
+
+
+def _codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:
+    """Host time of the codecs. Reading and writing plain tensors is overhead of the runtime, which emulated tiers do not multiply."""
+    decode_s = unpacked.decode_s if job.payload.codec != IDENTITY else 0.0
+    return decode_s + (payload.encode_s if payload.codec != IDENTITY else 0.0)
+
+
+def _failed(job: Run, started_at_s: float, error: str, *, bad_input: bool = False) -> Computed:
+    at_s = time.perf_counter()
+    return Computed(
+        request_id=job.request_id,
+        payload=Payload(),
+        exit=None,
+        started_at_s=started_at_s,
+        finished_at_s=at_s,
+        at_s=at_s,
+        error=error,
+        bad_input=bad_input,
+    )

@@ -1,0 +1,135 @@
+"""Measurements that clients request: checked, queued like the work of requests, and answered."""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.messages import Failure, Measure, Measured, Status, client_of, local_id, request_id_of
+from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.events import Instruction, MeasuredRun, RunMeasure, Send
+from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.loading.downloads import Trouble
+from drlctl.runtime.protocol.loading.segments import Loading
+from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.queue.scheduler import Scheduler, segment_of
+from drlctl.runtime.transport.frames import to_frames
+
+MAX_MEASUREMENTS = 3
+"""Most unfinished measurements. A request may wait for a part of each."""
+MEASURING_S = 0.02
+"""Time after which a measurement makes way for requests. It continues afterwards, with new warm-up runs."""
+
+
+class Measurements:
+    """The measurements that are not finished, and the clients that requested them."""
+
+    def __init__(
+        self, models: HostedModels, scheduler: Scheduler, downstream: Downstream, identity: Identity, loading: Loading | None = None
+    ) -> None:
+        self._models, self._scheduler, self._down = models, scheduler, downstream
+        self._slowdown, self._max_waiting, self._loading = identity.slowdown, identity.max_waiting, loading
+        self._asked_by: dict[int, bytes] = {}
+        self._queued: dict[int, RunMeasure] = {}
+        self._measured: dict[int, list[MeasuredRun]] = {}
+
+    def ask(self, client: Client, measure: Measure, at_s: float) -> list[Instruction]:
+        """Queue a client's measurement once its segment is in memory; refuse it if that is impossible."""
+        request_id = local_id(client.number, measure.request_id)
+        if request_id in self._asked_by:
+            return []  # a repeated request
+        if len(self._asked_by) >= MAX_MEASUREMENTS:
+            return [self._refuse(client.peer, request_id, "overload", f"{MAX_MEASUREMENTS} measurements are unfinished", at_s)]
+        try:
+            reference_s = self._reference_s(measure)
+        except InvalidInput as exc:
+            return [self._refuse(client.peer, request_id, "bad_input", str(exc), at_s)]
+        job = RunMeasure(
+            request_id=request_id,
+            model=measure.model,
+            variant=measure.variant,
+            start=measure.start,
+            stop=measure.stop,
+            exit=measure.exit,
+            repeats=measure.repeats,
+            pace_s=self._slowdown * reference_s if self._slowdown > 1 else 0.0,
+        )
+        self._asked_by[job.request_id] = client.peer
+        segments = (segment_of(job),)
+        if self._loading is None or self._loading.ready(segments):
+            return self.go_on(job, None, at_s)
+        trouble = self._wait(self._loading, job, segments)
+        return self.go_on(job, trouble, at_s) if trouble is not None else []
+
+    def go_on(self, job: RunMeasure, trouble: Trouble | None, at_s: float) -> list[Instruction]:
+        """Queue a measurement whose segment is in memory; refuse it if the segment is unavailable."""
+        refusal: Trouble | Refusal | None = trouble
+        if trouble is None:
+            self._queued[job.request_id] = job
+            refusal = self._scheduler.offer_measurement(job, self._expected_s(job), at_s)
+        if refusal is None:
+            return []
+        return [self._refuse(self._ended(job.request_id), job.request_id, refusal.status, refusal.message, at_s)]
+
+    def done(self, event: MeasuredRun) -> list[Instruction]:
+        """Send the result to the client, or queue the rest of the measurement behind the requests that wait."""
+        job, parts = self._queued.get(event.request_id), [*self._measured.pop(event.request_id, ()), event]
+        if job is not None and not event.error and len(event.host_s) < job.repeats:
+            self._measured[job.request_id] = parts
+            return self.go_on(msgspec.structs.replace(job, repeats=job.repeats - len(event.host_s)), None, event.at_s)
+        peer = self._ended(event.request_id)
+        if event.error:
+            return [self._refuse(peer, event.request_id, "internal", event.error, event.at_s)]
+        tier_s, host_s = ([time_s for part in parts for time_s in getattr(part, name)] for name in ("tier_s", "host_s"))
+        answer = Measured(request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s))
+        return [Send(target="down", peer=peer, frames=to_frames(answer))]
+
+    @property
+    def segments(self) -> set[Segment]:
+        """Segments that must stay in memory for queued measurements."""
+        return set(map(segment_of, self._queued.values()))
+
+    def refuse_waiting(self, client: int, message: str, at_s: float) -> list[Instruction]:
+        """Refuse the client's measurements that do not run yet. The running one is finished and answered."""
+        waiting = [request_id for request_id in self.waiting if client_of(request_id) == client]
+        return [self._refuse(self._ended(request_id), request_id, "peer_lost", message, at_s) for request_id in waiting]
+
+    @property
+    def waiting(self) -> list[int]:
+        """Node ids of the measurements that do not run yet."""
+        return [request_id for request_id in self._asked_by if request_id != self._scheduler.running_measurement]
+
+    def _wait(self, loading: Loading, job: RunMeasure, segments: tuple[Segment, ...]) -> Trouble | None:
+        if loading.num_waiting >= self._max_waiting:
+            return Trouble(reason="overload", message=f"{loading.num_waiting} requests and measurements wait for models already")
+        return loading.wait(job, segments)
+
+    def _ended(self, request_id: int) -> bytes:
+        self._queued.pop(request_id, None)
+        self._measured.pop(request_id, None)
+        return self._asked_by.pop(request_id, b"")
+
+    def _refuse(self, peer: bytes, request_id: int, status: Status, message: str, at_s: float) -> Send:
+        return self._down.control(peer, Failure(request_id=request_id_of(request_id), status=status, message=message), at_s, request_id)
+
+    def _expected_s(self, job: RunMeasure) -> float:
+        """Expected time until the measurement is done or makes way."""
+        once_s = self._slowdown * self._models.find(job.model).reference_s(job.variant, job.start, job.stop, job.exit)
+        return min(job.repeats * once_s, MEASURING_S + once_s)
+
+    def _reference_s(self, measure: Measure) -> float:
+        manifest = self._models.find(measure.model)
+        end = manifest.num_stages
+        if measure.exit is not None:
+            if not 0 <= measure.exit < len(manifest.exit_ends):
+                raise InvalidInput(f"exit {measure.exit} does not exist; exits are 0..{len(manifest.exit_ends) - 1}")
+            end = manifest.exit_ends[measure.exit]
+            if measure.stop != end:
+                raise InvalidInput(f"exit {measure.exit} needs stop={end}, got {measure.stop}")
+        if measure.variant not in manifest.variants:
+            raise InvalidInput(f"variant {measure.variant!r} does not exist; {measure.model} has {', '.join(manifest.variants)}")
+        if not 0 <= measure.start < measure.stop <= end:
+            raise InvalidInput(f"expected 0 <= start < stop <= {end}, got stages [{measure.start}, {measure.stop})")
+        return manifest.reference_s(measure.variant, measure.start, measure.stop, measure.exit)

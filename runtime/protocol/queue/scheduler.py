@@ -1,0 +1,204 @@
+"""The scheduler of a node: queues the stages of requests and the measurements for its single worker."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.inference.batching import BatchKey, affine_batch_s
+from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.messages import Decision, TenantBacklog
+from drlctl.runtime.protocol.admission import Pace
+from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
+from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.queue.estimates import PayloadSizes, TimeAbove
+from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
+from drlctl.runtime.protocol.task import Task
+
+
+class Scheduler:
+    """Turns decisions into jobs, and selects the job that starts next."""
+
+    def __init__(self, identity: Identity, models: HostedModels, upstream: Connection | None) -> None:
+        self._identity, self._models, self._up = identity, models, upstream
+        self.pace = Pace(identity.has_fixed_times)
+        self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace)
+        self.running_segments: tuple[Segment, ...] = ()
+        """Segments that the worker is using, on nodes that load and unload models."""
+        self.running_measurement: int | None = None
+        """Id of the measurement that runs; None if none does."""
+        self._sizes, self._above = PayloadSizes(models), TimeAbove(models, identity.tier, identity.slowdowns_above)
+
+    # ------------------------------------------------------------ offering
+
+    def offer(self, task: Task, decision: Decision, at_s: float) -> Refusal | None:
+        """Queue this node's stages of a request. Returns None if they are accepted."""
+        manifest, tier = self._models.of(decision), self._identity.tier
+        lane = self._identity.tenancy.lane(task.tenant)
+        start, stop = manifest.stage_range(decision, tier)
+        run = Run(
+            request_id=task.request_id,
+            model=decision.model,
+            variant=decision.variant,
+            start=start,
+            stop=stop,
+            exit=decision.exit if stop == manifest.end(decision) else None,
+            early=manifest.early_exits(decision, tier),
+            payload=task.payload,
+            codec=decision.codec,
+            slowdown=self._identity.slowdown,
+        )
+        self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
+        return self._queue.offer(
+            run,
+            self.expected_s(decision) + self._decode_s(manifest, run),
+            task.expires_at_s,
+            at_s=at_s,
+            tenant=lane,
+            remainder_s=self._remainder_s(task.request_id, decision, stop, at_s),
+            key=self._batch_key(manifest, run),
+        )
+
+    def count_passing(self, task: Task, at_s: float) -> Refusal | None:
+        """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
+        return self._queue.count_passing(self._identity.tenancy.lane(task.tenant), at_s)
+
+    def offer_measurement(self, job: RunMeasure, expected_s: float, at_s: float) -> Refusal | None:
+        """Queue a measurement, which never expires."""
+        self._queue.make_room("", at_s)
+        return self._queue.offer(job, expected_s, np.inf, at_s=at_s)
+
+    # ------------------------------------------------------------ starting
+
+    @property
+    def may_start(self) -> bool:
+        """Whether the worker is idle and a job waits; else `start_next` starts nothing."""
+        return self._queue.may_start
+
+    def start_next(self, tasks: Mapping[int, Task], at_s: float) -> tuple[Run | RunBatch | RunMeasure | None, list[int]]:
+        """The job that starts now, if any, and the requests that were dropped, because they would end too late.
+
+        `tasks` are the unfinished requests; jobs of other requests are skipped.
+        """
+        dropped: list[int] = []
+        while True:
+            jobs, late = self._queue.start_next(at_s)
+            dropped += [job.request_id for job in late if isinstance(job, Run) and _wanted(job, tasks)]
+            if not jobs:
+                return None, dropped
+            if isinstance(jobs[0], RunMeasure):
+                self.running_segments, self.running_measurement = (segment_of(jobs[0]),), jobs[0].request_id
+                return jobs[0], dropped
+            rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
+            if rows:
+                self.running_segments = tasks[rows[0].request_id].segments  # all rows of a batch have the same segment
+                return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
+            self._queue.finished()  # their requests have ended
+
+    def finished(self, at_s: float) -> None:
+        """The running job is done."""
+        if self._queue.running is not None and self.running_measurement is None:
+            started_at_s, expected_s = self._queue.running
+            self.pace.add(at_s - started_at_s, expected_s, at_s)
+        self._queue.finished()
+        self.running_segments, self.running_measurement = (), None
+
+    def drop_client(self, client: int) -> None:
+        """Remove this client's waiting jobs."""
+        self._queue.drop_client(client)
+
+    def reset(self) -> None:
+        """Remove all waiting jobs, and reset the tenants' shares."""
+        self._queue.clear_waiting()
+
+    @property
+    def next_start_at_s(self) -> float:
+        """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
+        return self._queue.next_start_at_s
+
+    # ------------------------------------------------------------ load
+
+    @property
+    def num_waiting(self) -> int:
+        """Number of waiting jobs."""
+        return self._queue.num_waiting
+
+    def backlog_s(self, at_s: float) -> float:
+        """Expected seconds until all accepted work is done."""
+        return self._queue.backlog_s(at_s)
+
+    def queue(self, at_s: float) -> tuple[float, int]:
+        """The backlog in seconds, and the number of waiting jobs without one that is about to start."""
+        return self.backlog_s(at_s), self.num_waiting - self.may_start
+
+    def paced_s(self, decision: Decision, at_s: float) -> float:
+        """`expected_s` at the pace of the latest computations."""
+        return self.pace.expected(at_s) * self.expected_s(decision)
+
+    def expected_s(self, decision: Decision) -> float:
+        """Expected seconds for this node's stages of a decision, without a batch."""
+        return self._identity.slowdown * self._models.of(decision).expected_s(decision, self._identity.tier)
+
+    def expected_wait_s(self, tenant: str, at_s: float) -> float:
+        """Expected seconds until a job offered now would start; 0 for an unknown tenant, whose job will be refused."""
+        lane = self._identity.tenancy.lane(tenant)
+        return self._queue.expected_wait_s(lane, at_s) if lane in self._identity.tenancy.names else 0.0
+
+    def backlogs(self) -> tuple[TenantBacklog, ...]:
+        """The waiting jobs by tenant; empty on nodes with a single tenant."""
+        return self._queue.backlogs() if len(self._identity.tenancy.tenants) > 1 else ()
+
+    # ------------------------------------------------------------ details
+
+    def _decode_s(self, manifest: Manifest, run: Run) -> float:
+        """Expected seconds to decode the job's input if it is a picture file."""
+        if run.start or manifest.pictures is None or not manifest.is_file(run.payload.specs):
+            return 0.0
+        return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
+
+    def computing_above_s(self, decision: Decision) -> list[float]:
+        """Expected seconds of the request's computations on each tier above, nearest first."""
+        return self._above.computing_s(decision, self._up.paces) if self._up is not None else []
+
+    def time_above_s(self, decision: Decision) -> float:
+        """Least seconds from the end of sending the request up until its answer is back."""
+        if self._up is None:
+            return 0.0
+        return sum(self.computing_above_s(decision)) + self._above.delays_s(decision, self._up.delays_s)
+
+    def _remainder_s(self, request_id: int, decision: Decision, stop: int, at_s: float) -> float:
+        """Least seconds that the request needs after its stages here, which end at `stop`."""
+        if self._up is None or stop == self._models.of(decision).end(decision):
+            return 0.0
+        return self._up.sending_s(request_id, self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
+
+    def _batch_key(self, manifest: Manifest, run: Run) -> BatchKey | None:
+        """The key that runs of one batch share; None: the run is computed alone."""
+        if self._identity.batching.max_batch == 1 or run.start == run.stop or run.early:
+            return None
+        if not manifest.any_batch(run.variant, run.start, run.stop, run.exit):
+            return None
+        return BatchKey(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
+
+    def _batch_s(self, key: BatchKey, num_rows: int) -> float:
+        """Expected seconds of a batch."""
+        alone_s = self._models.find(key.model).reference_s(key.variant, key.start, key.stop, key.exit)
+        return affine_batch_s(self._identity.slowdown * alone_s, self._identity.fixed_fractions[key.model][key.variant], num_rows)
+
+    def _batch_of(self, rows: tuple[Run, ...]) -> RunBatch:
+        return RunBatch(rows=rows, fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant])
+
+
+def segment_of(job: RunMeasure) -> Segment:
+    """The segment that a measurement runs."""
+    return Segment(model=job.model, variant=job.variant, start=job.start, stop=job.stop, exit=job.exit)
+
+
+def _wanted(job: Run, tasks: Mapping[int, Task]) -> bool:
+    """Whether the job's request is unfinished. A later request with the same id has another payload."""
+    task = tasks.get(job.request_id)
+    return task is not None and task.payload is job.payload

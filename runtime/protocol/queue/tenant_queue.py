@@ -1,0 +1,242 @@
+"""The compute queue of a node with several tenants: fair, bounded, with rate limits, admission control and batching.
+
+    offer --> known tenant? space? rate? deadline feasible? --> the tenant's lane        else a Refusal
+    start_next --> drop jobs that are too late --> next tenant --> form a batch --> start it, or wait briefly for more jobs
+
+With one tenant and no batches it is a bounded first-come, first-served queue.
+It serves one worker, whose jobs cannot be interrupted.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import count
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchKey, BatchSeconds
+from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, RefusalReason, TenancyConfig
+from drlctl.runtime.messages import TenantBacklog, client_of
+from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
+from drlctl.runtime.protocol.events import Run, RunMeasure
+from drlctl.runtime.protocol.queue.batcher import Batch, gather, hold_until_s
+from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
+
+
+class TenantQueue:
+    """Queue of jobs for one worker. The owner passes started jobs to the worker, and calls `finished`.
+
+    `batch_s` is required for batches of more than one job. Raises InvalidConfig without it.
+    `pace` corrects expected durations; the owner measures it.
+    """
+
+    def __init__(
+        self,
+        max_waiting: int,
+        tenancy: TenancyConfig = ONE_TENANT,
+        batching: BatchingConfig = NO_BATCHING,
+        batch_s: BatchSeconds | None = None,
+        pace: Pace | None = None,
+    ) -> None:
+        if batching.max_batch > 1 and batch_s is None:
+            raise InvalidConfig(f"max_batch is {batching.max_batch}: batches need batch_s, their expected duration")
+        self._max_waiting, self._admission = max_waiting, tenancy.admission
+        self._batching, self._batch_s, self._pace = batching, batch_s, pace or Pace()
+        bounds = tenancy.bounds(max_waiting)
+        self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
+        self._first = tenancy.tenants[0].name
+        self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
+        lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
+        self._fair = FairQueue(lanes, tenancy.credit_s)
+        self._order = count()
+        self._running: tuple[float, float] | None = None
+        self._hold_until_s = math.inf
+
+    def offer(
+        self,
+        job: Run | RunMeasure,
+        expected_s: float,
+        expires_at_s: float,
+        *,
+        at_s: float,
+        tenant: str = "",
+        remainder_s: float = 0.0,
+        key: BatchKey | None = None,
+    ) -> Refusal | None:
+        """Append a job that is expected to take `expected_s` alone. Returns None if it is accepted.
+
+        `tenant`: "" is the first one. `remainder_s`: time that the request needs after this job. Jobs with the same `key` may run as a
+        batch. Measurements do not count for rate limits and admission control.
+        """
+        tenant = tenant or self._first
+        refusal = self._no_room(tenant)
+        if refusal is None and isinstance(job, Run):
+            refusal = self._over_quota_or_late(tenant, expected_s, expires_at_s - remainder_s, at_s)
+        if refusal is not None:
+            return refusal
+        if isinstance(job, Run):
+            self._quotas[tenant].take(expected_s, at_s)
+        if self._running is None and not self._fair.num_waiting:
+            self._fair.rest()
+        item = Waiting(
+            job=job,
+            expected_s=expected_s,
+            offered_at_s=at_s,
+            expires_at_s=expires_at_s,
+            due_at_s=expires_at_s - remainder_s,
+            key=key,
+            order=next(self._order),
+        )
+        self._fair.push(tenant, item)
+        return None
+
+    def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
+        """Count a request that is only passed on towards its tenant's rate limit. Returns None if it may pass."""
+        quota = self._quotas.get(tenant)
+        if quota is None:
+            return None  # a tenant of a node above
+        retry_after_s = quota.wait_s(0.0, at_s)
+        if retry_after_s > 0:
+            return _refuse("rate", _over_quota(tenant, retry_after_s), retry_after_s)
+        quota.take(0.0, at_s)
+        return None
+
+    def make_room(self, tenant: str, at_s: float) -> None:
+        """Remove expired jobs if the queue has no space for the tenant ("": the first)."""
+        if self._no_room(tenant or self._first) is not None:
+            self._fair.keep(lambda item: at_s < item.expires_at_s)
+
+    def start_next(self, at_s: float) -> tuple[list[Run | RunMeasure], list[Run | RunMeasure]]:
+        """If the worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
+
+        If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
+        """
+        self._hold_until_s = math.inf
+        if self._running is not None:
+            return [], []
+        late = self._drop_late(at_s)
+        lead = self._fair.turn()
+        if lead is None:
+            return [], late
+        batch = gather(self._fair, lead, self._batching, self._batch_s, at_s)
+        until_s = hold_until_s(self._fair, batch, self._batching, self._batch_s)
+        if at_s < until_s:
+            self._hold_until_s = until_s
+            return [], late
+        self._running = (at_s, batch.expected_s)
+        return self._take(lead, batch), late
+
+    @property
+    def may_start(self) -> bool:
+        """Whether the worker is idle and a job waits; else `start_next` starts nothing."""
+        return self._running is None and self._fair.num_waiting > 0
+
+    @property
+    def next_start_at_s(self) -> float:
+        """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
+        return self._hold_until_s
+
+    @property
+    def running(self) -> tuple[float, float] | None:
+        """Start and expected duration of the running batch; None if none runs."""
+        return self._running
+
+    def finished(self) -> None:
+        """The running batch is done."""
+        self._running = None
+
+    def drop_client(self, client: int) -> None:
+        """Remove the client's waiting jobs."""
+        self._fair.keep(lambda item: client_of(item.job.request_id) != client)
+        self._hold_until_s = math.inf  # until the next `start_next`
+
+    def clear_waiting(self) -> None:
+        """Remove all waiting jobs, and reset rate limits and shares. The running job continues."""
+        self._fair.clear()
+        self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
+        self._hold_until_s = math.inf
+
+    # ------------------------------------------------------------ load
+
+    @property
+    def num_waiting(self) -> int:
+        """Number of waiting jobs."""
+        return self._fair.num_waiting
+
+    def backlog_s(self, at_s: float) -> float:
+        """Expected seconds until all accepted work is done, without the gain from future batches."""
+        return self._pace.expected(at_s) * self._fair.waiting_s + self._rest_s(at_s)
+
+    def backlogs(self) -> tuple[TenantBacklog, ...]:
+        """The waiting jobs by tenant, in the order of the configuration."""
+        lanes = self._fair.lanes.items()
+        return tuple(TenantBacklog(tenant=name, num_waiting=len(lane.jobs), backlog_s=lane.waiting_s) for name, lane in lanes)
+
+    def expected_wait_s(self, tenant: str, at_s: float) -> float:
+        """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
+
+        Expiry and batches shorten the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
+        offer later may add to it (`FairQueue.ahead_s`). Takes time proportional to the number of waiting jobs.
+        """
+        return self._rest_s(at_s) + self._pace.expected(at_s) * self._fair.ahead_s(tenant or self._first)
+
+    # ------------------------------------------------------------ details
+
+    def _no_room(self, tenant: str) -> Refusal | None:
+        if tenant not in self._tenants:
+            return _refuse("unknown_tenant", f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
+        lane = self._fair.lanes[tenant]
+        if self._fair.num_waiting >= self._max_waiting:
+            return _refuse("queue_full", f"the queue is full with {self._max_waiting} jobs")
+        if len(lane.jobs) >= lane.max_waiting:
+            return _refuse("tenant_full", f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
+        return None
+
+    def _over_quota_or_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+        retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
+        if retry_after_s > 0:
+            return _refuse("rate", _over_quota(tenant, retry_after_s), retry_after_s)
+        return self._late(tenant, expected_s, due_at_s, at_s) if self._admission else None
+
+    def _late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+        """Admission control (runtime/protocol/admission.py)."""
+        objective_s = self._tenants[tenant].deadline_s
+        left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
+        if left_s == math.inf:
+            return None
+        needed_s = self._pace.least(at_s) * expected_s
+        return refusal_if_late(self.expected_wait_s(tenant, at_s), needed_s, left_s)
+
+    def _drop_late(self, at_s: float) -> list[Run | RunMeasure]:
+        """Remove jobs that would end too late from the front of every lane, without a charge."""
+        dropped = list[Run | RunMeasure]()
+        pace = self._pace.least(at_s) if self._admission else 0.0
+        for name, lane in self._fair.lanes.items():
+            while lane.jobs and self._is_late(lane.jobs[0], pace, at_s):
+                dropped.append(self._fair.pop(name).job)
+        return dropped
+
+    def _is_late(self, item: Waiting, pace: float, at_s: float) -> bool:
+        return at_s >= item.expires_at_s or (self._admission and at_s + pace * item.expected_s > item.due_at_s + ROUNDING_S)
+
+    def _take(self, lead: str, batch: Batch) -> list[Run | RunMeasure]:
+        """Start a batch, and charge each row an equal share of its duration."""
+        self._fair.begin(lead)
+        for tenant in batch.tenants:
+            self._fair.charge(tenant, batch.expected_s / len(batch.tenants))
+        return [self._fair.pop(tenant).job for tenant in batch.tenants]
+
+    def _rest_s(self, at_s: float) -> float:
+        if self._running is None:
+            return 0.0
+        started_at_s, expected_s = self._running
+        return max(0.0, self._pace.expected(at_s) * expected_s - (at_s - started_at_s))
+
+
+def _over_quota(tenant: str, retry_after_s: float) -> str:
+    if retry_after_s == math.inf:
+        return f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run"
+    return f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s"
+
+
+def _refuse(reason: RefusalReason, message: str, retry_after_s: float = 0.0) -> Refusal:
+    return Refusal(reason=reason, message=message, retry_after_s=retry_after_s)

@@ -1,0 +1,182 @@
+"""Tests of the compute worker, which runs segments in its thread or, if they are fast, in the caller's."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from drlctl.runtime.artifacts.examples import load_examples
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.messages import local_id
+from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
+from drlctl.runtime.transport.codecs.payload import pack, unpack
+
+WAIT_S = 30.0
+
+
+@pytest.fixture(scope="module")
+def model_dir() -> Path:
+    return ensure_model("digits-cnn")
+
+
+@pytest.fixture
+def woken() -> threading.Event:
+    return threading.Event()
+
+
+@pytest.fixture
+def worker(model_dir: Path, woken: threading.Event) -> Iterator[ComputeWorker]:
+    worker = ComputeWorker({"digits-cnn": Engine(model_dir)}, woken.set)
+    yield worker
+    worker.close()
+
+
+def job(model_dir: Path, *, slowdown: float = 1.0) -> Run:
+    image = load_examples(model_dir, "test").images[0]
+    return Run(
+        request_id=7,
+        model="digits-cnn",
+        variant="int8",
+        start=0,
+        stop=1,
+        exit=None,
+        payload=pack([image]),
+        codec="identity",
+        slowdown=slowdown,
+    )
+
+
+def test_the_first_run_uses_the_thread(worker: ComputeWorker, model_dir: Path) -> None:
+    """The first run of a segment uses the thread, because its duration is unknown."""
+    assert not worker.is_quick(job(model_dir))
+
+
+def run_until_quick(worker: ComputeWorker, model_dir: Path) -> None:
+    """Run a segment until its smoothed time no longer includes loading."""
+    while not worker.is_quick(job(model_dir)):
+        worker.compute(job(model_dir))
+
+
+def test_a_fast_segment_runs_in_the_callers_thread(worker: ComputeWorker, model_dir: Path) -> None:
+    """A segment that takes less than QUICK_S can run in the caller's thread."""
+    run_until_quick(worker, model_dir)
+
+
+def test_a_paced_segment_is_never_quick(worker: ComputeWorker, model_dir: Path) -> None:
+    """Segments of an emulated tier always use the thread, because they wait."""
+    run_until_quick(worker, model_dir)
+    assert not worker.is_quick(job(model_dir, slowdown=1.5))
+
+
+def test_tensors_as_they_are_cost_no_codec_time(worker: ComputeWorker, model_dir: Path) -> None:
+    """Only a codec's own time counts as codec time, so that emulation does not multiply the host's overhead."""
+    assert worker.compute(job(model_dir, slowdown=20.0)).codec_s == 0.0
+    coded = msgspec.structs.replace(job(model_dir, slowdown=20.0), codec="identity+zstd")
+    assert worker.compute(coded).codec_s > 0.0
+
+
+def test_both_ways_compute_the_same(worker: ComputeWorker, woken: threading.Event, model_dir: Path) -> None:
+    """Both threads compute the same tensors."""
+    direct = worker.compute(job(model_dir))
+    worker.submit(job(model_dir))
+    assert woken.wait(WAIT_S)
+    threaded = worker.done.popleft()
+    assert isinstance(threaded, Computed)
+    np.testing.assert_array_equal(unpack(direct.payload).tensors[0], unpack(threaded.payload).tensors[0])
+
+
+def batch(model_dir: Path, *, num_rows: int = 3, slowdown: float = 1.0) -> RunBatch:
+    """The job for several requests, each with an image."""
+    images = load_examples(model_dir, "test").images
+    rows = tuple(
+        msgspec.structs.replace(job(model_dir, slowdown=slowdown), request_id=number, payload=pack([images[number]]))
+        for number in range(num_rows)
+    )
+    return RunBatch(rows=rows, fixed_fraction=0.25)
+
+
+def tensors(computed: Computed) -> np.ndarray:
+    """The tensors of a result."""
+    return unpack(computed.payload).tensors[0]
+
+
+def test_rows_of_a_batch_are_what_they_are_alone(worker: ComputeWorker, model_dir: Path) -> None:
+    """Each row of a batch has its own result, and all have the same times and batch size."""
+    done = worker.compute_batch(batch(model_dir))
+    for row, run in zip(done.rows, batch(model_dir).rows, strict=True):
+        assert (row.request_id, row.error, row.batch) == (run.request_id, "", 3)
+        np.testing.assert_allclose(tensors(row), tensors(worker.compute(run)), atol=1)
+    assert len({(row.started_at_s, row.finished_at_s, row.codec_s) for row in done.rows}) == 1
+
+
+def test_a_bad_row_fails_alone(worker: ComputeWorker, model_dir: Path) -> None:
+    """If one row is invalid, only its request fails."""
+    given = batch(model_dir)
+    short = msgspec.structs.replace(given.rows[1].payload, frames=(b"short",))
+    rows = (given.rows[0], msgspec.structs.replace(given.rows[1], payload=short), given.rows[2])
+    done = worker.compute_batch(msgspec.structs.replace(given, rows=rows))
+    assert [(row.request_id, bool(row.error), row.bad_input) for row in done.rows] == [
+        (0, False, False),
+        (1, True, True),
+        (2, False, False),
+    ]
+    assert [row.batch for row in done.rows if not row.error] == [1, 1]
+
+
+def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, model_dir: Path) -> None:
+    """On an emulated tier, a batch takes at least as long as its cost model says."""
+    alone_s = load_manifest(model_dir).reference_s("int8", 0, 1, None)
+    done = worker.compute_batch(batch(model_dir, slowdown=50.0))
+    assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (0.25 + 0.75 * 3)
+
+
+def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: threading.Event, model_dir: Path) -> None:
+    """A batch can run in the caller's thread if earlier batches of its size were fast."""
+    run_until_quick(worker, model_dir)
+    assert not worker.is_quick(batch(model_dir))
+    while not worker.is_quick(batch(model_dir)):
+        assert isinstance(worker.perform(batch(model_dir)), ComputedBatch)
+    worker.submit(batch(model_dir))
+    assert woken.wait(WAIT_S)
+    assert isinstance(worker.done.popleft(), ComputedBatch)
+
+
+def test_closing_ends_a_measurement(worker: ComputeWorker, model_dir: Path) -> None:
+    """Closing ends a measurement before all of its repetitions, with an error."""
+    many = RunMeasure(request_id=1, model="digits-cnn", variant="int8", start=0, stop=1, exit=None, repeats=10_000, pace_s=1.0)
+    worker.submit(many)
+    worker.close()
+    done = worker.perform(many)
+    assert isinstance(done, MeasuredRun)
+    assert (done.host_s, done.error) == ((), "the node is stopping")
+
+
+def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threading.Event) -> None:
+    """One client's delayed messages can be dropped, and others keep their times and order."""
+    line = DelayLine(woken.set)
+    now_s = time.perf_counter()
+    first, second = (
+        Send(target="up", frames=[], release_at_s=now_s + wait_s, request_id=request_id)
+        for wait_s, request_id in ((0.05, -2), (0.1, local_id(2, 1)))
+    )
+    for wait_s in (0.0, 0.06, 0.09):
+        line.hold(Send(target="up", frames=[], release_at_s=now_s + wait_s, request_id=local_id(1, 1)))
+    line.hold(second)
+    line.hold(first)
+    line.drop(1)
+    try:
+        while len(line.released) < 2:
+            assert woken.wait(WAIT_S)
+            woken.clear()
+        assert list(line.released) == [first, second]
+    finally:
+        line.close()

@@ -1,0 +1,166 @@
+"""Tests of the record of transfers on a link."""
+
+from __future__ import annotations
+
+import pytest
+
+from drlctl.runtime.messages import Ping, Pong
+from drlctl.runtime.protocol.events import ConnectionChanged, Send
+from drlctl.runtime.protocol.peers.connection import PROBE_AFTER_S, Connection
+from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.runtime.transport.frames import from_frames
+from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.runtime.transport.links import EmulatedLink
+from tests.runtime.protocol_helpers import features, work
+
+TIMEOUT_S = 1.0
+
+
+def connection(link: EmulatedLink | None = None) -> Connection:
+    return Connection(link, period_s=0.1, timeout_s=TIMEOUT_S)
+
+
+def give(up: Connection, request_id: int, at_s: float) -> int:
+    """Send work with a tensor, and return its size."""
+    return up.payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s)[1]
+
+
+def probes(sends: list[Send]) -> list[Ping]:
+    read = [from_frames(send.frames) for send in sends]
+    return [message for message, tensors in read if isinstance(message, Ping) and tensors]
+
+
+def test_the_timeout_on_an_emulated_link_starts_at_arrival() -> None:
+    """On an emulated link, a transfer counts as lost TIMEOUT_S after its arrival."""
+    up = connection(EmulatedLink(ConstantRate(bytes_per_s=1000.0), 0.1, 0.0, "uplink", "up"))
+    num_bytes = give(up, 7, 1.0)
+    lands_at_s = 1.0 + num_bytes / 1000.0 + 0.1
+    up.tick(lands_at_s + TIMEOUT_S - 0.01)
+    assert up.outstanding_bytes == num_bytes
+    up.tick(lands_at_s + TIMEOUT_S + 0.11)
+    assert (up.outstanding_bytes, up.unacknowledged_bytes(7)) == (0, 0)
+
+
+def test_the_timeout_on_a_real_link_allows_for_earlier_transfers() -> None:
+    """On a real link, the timeout of a transfer allows for earlier transfers."""
+    up = connection()
+    num_bytes = give(up, 1, 0.0)
+    assert give(up, 2, 0.0) == num_bytes
+    up.on_ack(1, 0.9)
+    up.tick(1.8 + TIMEOUT_S - 0.01)
+    assert up.outstanding_bytes == num_bytes
+    up.tick(1.8 + TIMEOUT_S + 0.11)
+    assert up.outstanding_bytes == 0
+
+
+def test_a_lost_transfer_does_not_end_probing() -> None:
+    """After a lost transfer, the link is still probed."""
+    up, at_s = connection(), 1.0
+    give(up, 7, at_s)
+    sent: list[Ping] = []
+    while not sent:
+        at_s += 0.1
+        assert at_s < 2 * PROBE_AFTER_S, "no probe is sent"
+        up.heard(at_s)
+        sent = probes(up.tick(at_s))
+    assert at_s > 1.0 + TIMEOUT_S
+
+
+def test_an_acknowledgement_in_time_measures_the_link() -> None:
+    """An acknowledgement in time updates the rate estimate."""
+    up = connection()
+    num_bytes = give(up, 7, 1.0)
+    up.tick(1.4)
+    up.on_ack(7, 1.5)
+    assert up.estimator.rate_bytes_per_s == pytest.approx(num_bytes / 0.5)
+    assert up.outstanding_bytes == 0
+
+
+def test_a_delay_longer_than_the_timeout_is_measured() -> None:
+    """Delays longer than the timeout can be measured."""
+    up = connection()
+    (first,) = up.tick(1.0)
+    for tenth in range(1, 12):
+        up.tick(1.0 + tenth / 10)
+    message, _ = from_frames(first.frames)
+    assert isinstance(message, Ping)
+    assert not up.on_pong(Pong(sequence=message.sequence, nodes=()), 2.2), "it answers a ping, no probe"
+    assert up.estimator.delay_s == pytest.approx(0.6)
+
+
+def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = range(0)) -> float | None:
+    """Tick each 5 ms, except in the milliseconds `busy`. Pings are answered until `answer_until_s`. Returns when the node is lost."""
+    for at_ms in range(0, int(until_s * 1000), 5):
+        if at_ms in busy:
+            continue
+        at_s = 1.0 + at_ms / 1000
+        if any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s)) and at_s <= 1.0 + answer_until_s:
+            up.heard(at_s)
+        if at_ms and not up.reachable(at_s):
+            return at_s - 1.0
+    return None
+
+
+def test_a_silent_node_is_lost_after_three_heartbeats() -> None:
+    """The third is late by a fifth of a period."""
+    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    lost_s = listen(up, 2.0, answer_until_s=1.05)
+    assert lost_s == pytest.approx(1.32, abs=0.02)
+    assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost"]
+
+
+def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
+    """Its late answers to the pings are no round-trip times."""
+    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    pings: list[int] = []
+    for at_ms in range(1000, 5000, 10):
+        for send in up.tick(at_ms / 1000):
+            message, _ = from_frames(send.frames)
+            pings += [message.sequence] if isinstance(message, Ping) else []
+        while pings and not 2000 < at_ms < 4000:
+            up.heard(at_ms / 1000)
+            up.on_pong(Pong(sequence=pings.pop(0), nodes=()), at_ms / 1000)
+    assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost", "a node is reachable"]
+    assert up.estimator.deviation_s < 0.01
+
+
+def test_time_in_which_this_process_did_not_run_is_no_silence() -> None:
+    """A busy host delays both sides."""
+    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    assert listen(up, 3.0, answer_until_s=3.0, busy=range(1005, 2500)) is None
+
+
+def test_a_closed_connection_loses_the_node_at_once() -> None:
+    """A new one is pinged at once."""
+    up = connection()
+    up.heard(1.0)
+    up.tick(1.0)
+    up.changed(ConnectionChanged(source="up", change="closed", at_s=1.01))
+    assert not up.reachable(1.01)
+    up.changed(ConnectionChanged(source="up", change="opened", at_s=1.02))
+    assert up.next_tick_at_s == 1.02
+    assert len(up.tick(1.02)) == 1
+    up.changed(ConnectionChanged(source="up", change="moving", at_s=1.03))
+    assert not up.reachable(1.03), "only a message shows that the process above runs"
+
+
+def test_a_message_on_its_way_is_no_silence() -> None:
+    """A slow link carries a large answer for longer than the timeout."""
+    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    up.heard(1.0)
+    for tenth in range(20):
+        at_s = 1.0 + tenth / 10
+        up.changed(ConnectionChanged(source="up", change="moving", at_s=at_s))
+        up.tick(at_s)
+        assert up.reachable(at_s)
+
+
+@pytest.mark.parametrize(("second_s", "num_probes"), [(0.015, 0), (0.2, 1)])
+def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_probes: int) -> None:
+    """A transfer that waited for a lost packet does not make the link seem slow for PROBE_AFTER_S."""
+    up = connection()
+    for request_id, at_s, duration_s in ((1, 0.0, 0.01), (2, 0.1, second_s)):
+        give(up, request_id, at_s)
+        up.on_ack(request_id, at_s + duration_s)
+    up.heard(0.6)
+    assert len(probes(up.tick(0.6))) == num_probes

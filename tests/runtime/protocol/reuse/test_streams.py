@@ -1,0 +1,62 @@
+"""Tests of the frame filters of several streams."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.runtime.inference.filter import FilterConfig
+from drlctl.runtime.inference.filter.relevance import RELEVANCE_FEATURES, RelevanceCard, RelevanceModel
+from drlctl.runtime.inference.logistic import Logistic
+from drlctl.runtime.protocol.reuse.streams import StreamAnswer, StreamName, Streams
+from tests.runtime.protocol_helpers import decision, runs
+from tests.runtime.reuse_helpers import ask, caching_device, compute_on_device, outcome_of, picture, settle
+
+CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
+ANSWER = StreamAnswer(prediction=1, confidence=0.5, exit=0)
+FRAME = np.zeros((2, 2), dtype=np.float32)
+
+
+def named(stream: str, tenant: str = "", model: str = "tiny", client: int = 0) -> StreamName:
+    return StreamName(client, tenant, model, stream)
+
+
+def test_a_stream_knows_its_own_answers_only() -> None:
+    """Streams are separate by name, tenant, model and client."""
+    streams = Streams(CONFIG)
+    streams.processed(named("door"), streams.check(named("door"), FRAME, 0.0), ANSWER)
+    assert streams.check(named("door"), FRAME, 1.0).reason == "unchanged"
+    assert streams.answer(named("door")) == ANSWER
+    assert streams.check(named("garden"), FRAME, 1.0).reason == "first"
+    assert streams.check(named("door", "someone", "tiny"), FRAME, 1.0).reason == "first"
+    assert streams.check(named("door", "", "other"), FRAME, 1.0).reason == "first"
+    assert streams.check(named("door", client=1), FRAME, 1.0).reason == "first"
+    assert streams.counters() == {"filter_first": 5, "filter_unchanged": 1}
+    streams.forget(1)
+    assert streams.answer(named("door")) == ANSWER
+    streams.forget(0)
+    assert streams.answer(named("door")) is None
+
+
+def test_the_stream_that_was_silent_for_longest_is_forgotten_first() -> None:
+    """Above the maximum number of streams, the one with the oldest frame is removed."""
+    streams = Streams(CONFIG, max_streams=2)
+    for name in ("a", "b"):
+        streams.processed(named(name), streams.check(named(name), FRAME, 0.0), ANSWER)
+    streams.check(named("a"), FRAME, 1.0)
+    streams.check(named("c"), FRAME, 1.0)
+    assert streams.answer(named("a")) == ANSWER
+    assert streams.check(named("b"), FRAME, 2.0).reason == "first"
+
+
+def test_a_frame_of_no_interest_is_answered_with_no_class() -> None:
+    """An irrelevant frame succeeds without a prediction."""
+    num_features = len(RELEVANCE_FEATURES)
+    never = Logistic(mean=np.zeros(num_features), scale=np.ones(num_features), weights=np.zeros(num_features), bias=-50.0)
+    model = RelevanceModel(card=RelevanceCard(threshold=0.5), model=never)
+    device = caching_device(None, filter=CONFIG, relevance=model)
+    assert compute_on_device(device, 1, 1.0, picture(0), stream="door").reused == "no"
+    out = settle(device, ask(2, 2.0, picture(200), decision((3, 3)), stream="door"))
+    outcome = outcome_of(out)
+    assert (outcome.status, outcome.reused, outcome.prediction, outcome.exit) == ("ok", "filter-irrelevant", None, None)
+    assert runs(out) == []
+    assert outcome_of(settle(device, ask(3, 3.0, picture(0), decision((3, 3)), stream="door"))).reused == "filter-unchanged"
