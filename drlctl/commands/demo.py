@@ -29,10 +29,10 @@ def command(
     """
     import sys
 
-    from drlctl.console.extras import require
     from drlctl.console.output import note, print_json
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.policies.table import print_summary
+    from drlctl.runtime.extras import require
 
     chosen = load_scenario(scenario)
     require("train", "report")

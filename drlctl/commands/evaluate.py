@@ -160,10 +160,10 @@ def _simulated(
     num_episodes: int,
     ray: str,
 ) -> list[SimulatedSummary]:
-    from drlctl.console.extras import require
     from drlctl.console.output import ProgressLine
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import InvalidInput
+    from drlctl.runtime.extras import require
     from drlctl.system.profiles import find_pair
     from drlctl.workflows.comparison.evaluation import with_evaluation
     from drlctl.workflows.comparison.policies import bundled_model

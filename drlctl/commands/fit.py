@@ -105,11 +105,11 @@ def command(
     as processes, each with its own data, and counts the bytes that cross the scenario's links.  Nodes save their state, so --resume
     continues after a crash.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
     """
-    from drlctl.console.extras import installed
     from drlctl.console.output import ProgressLine, note
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.fit.variants import every_variant
     from drlctl.runtime.config import locate_named
+    from drlctl.runtime.extras import installed
     from drlctl.workflows.jobs.fitting import fit, how_to_go_on, run_jobs
     from drlctl.workflows.jobs.fitting import resume as go_on
 

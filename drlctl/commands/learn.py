@@ -43,10 +43,10 @@ def command(
 
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.console.exit_codes import Terminated
-    from drlctl.console.extras import require
     from drlctl.console.output import note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput
+    from drlctl.runtime.extras import require
     from drlctl.runtime.keys.keyring import Keyring, own_key
     from drlctl.serving.controller.recorder import read_recorded
 

@@ -37,11 +37,11 @@ def command(
     Records, summary.json and levels.html (extra `report`) go into the run's folder.
     """
     from drlctl.commands.fit import with_fit
-    from drlctl.console.extras import installed, require
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.terminal import print_grid, print_lines
     from drlctl.experiments.studies.levels.table import claim_lines, level_grid, level_legend
+    from drlctl.runtime.extras import installed, require
 
     chosen = load_scenario(scenario)
     given = {"source": data or None, "num_clients": clients}

@@ -126,8 +126,8 @@ def command(
     Start the cloud first, then the edge with --upstream, then the device.  A node prints one JSON line with its address when it is ready,
     and runs until SIGTERM.  It then finishes the requests that it has accepted, and exits with code 0; a second SIGTERM stops it at once.
     """
-    from drlctl.console.extras import require
     from drlctl.envs.scenario import load_scenario
+    from drlctl.runtime.extras import require
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.training.access import TrainingAccess
     from drlctl.serving.node import serve

@@ -53,11 +53,11 @@ def command(
     chosen = load_scenario(scenario)
     from drlctl.commands.evaluate import parse_seeds
     from drlctl.commands.options import split_names
-    from drlctl.console.extras import installed
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.experiments.output.terminal import print_grid, print_lines
     from drlctl.experiments.studies.techniques.effects import lost_notice
     from drlctl.experiments.studies.techniques.table import effect_grid, legend
+    from drlctl.runtime.extras import installed
     from drlctl.runtime.models.spec.variant_names import BuildOptions
     from drlctl.workflows.modelling.building import choose_model
     from drlctl.workflows.profiles.profiling import scenario_of

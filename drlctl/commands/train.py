@@ -67,9 +67,9 @@ def command(
     A model without a profile is measured first.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.console.extras import require
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.scenario import load_scenario
+    from drlctl.runtime.extras import require
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", *(["tensorboard"] if tensorboard else []), *(["ray"] if ray else []))

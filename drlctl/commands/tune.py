@@ -47,9 +47,9 @@ def command(
     Settings that --set gives are kept.  The first trial has the default settings.  Run the same command again for more trials.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.console.extras import require
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.scenario import load_scenario
+    from drlctl.runtime.extras import require
 
     chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
     require("train", "tune", *(["ray"] if ray else []))

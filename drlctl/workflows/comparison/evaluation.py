@@ -10,7 +10,6 @@ from types import MappingProxyType
 import msgspec
 
 from drlctl.agents.heuristics import HeuristicFactory
-from drlctl.console.extras import installed
 from drlctl.console.output import note
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
@@ -20,6 +19,7 @@ from drlctl.experiments.studies.policies.comparison import Matchup, compare
 from drlctl.experiments.studies.policies.standings import RoundPrinter
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.extras import installed
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.system.profiles import find_pair

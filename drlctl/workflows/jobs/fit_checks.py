@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.console.extras import require
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
+from drlctl.runtime.extras import require
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.compress import find_compressor

@@ -7,11 +7,11 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from drlctl.console.extras import require
 from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.models.added.description import Setting, describe

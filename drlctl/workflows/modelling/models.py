@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from drlctl.console.extras import require
 from drlctl.runtime.artifacts.examples import draw_examples
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidModel, InvalidPredictor, UnknownModel
+from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.difficulty import DifficultyCard
 from drlctl.runtime.inference.own_inputs import OwnInputs

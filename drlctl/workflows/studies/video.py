@@ -9,7 +9,6 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from drlctl.console.extras import require
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.frames import load_frames
@@ -22,6 +21,7 @@ from drlctl.experiments.studies.video.pseudo_labels import background, moving_pi
 from drlctl.experiments.studies.video.strategies import Analyse, run_fixed, run_oracle, run_reprofiled, survey
 from drlctl.experiments.studies.video.table import Row, row_of
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.extras import require
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress

@@ -13,10 +13,10 @@ import pytest
 
 from drlctl.console import output
 from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm, report
-from drlctl.console.extras import EXTRAS, require
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
 from drlctl.experiments.output.terminal import Grid, print_grid
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
+from drlctl.runtime.extras import EXTRAS, require
 from drlctl.serving.http_status import parse_host_port
 
 HOSTILE = "Bär\x1b]0;title\x07\x9b2J\u202e[/bold]\r\nforged"
