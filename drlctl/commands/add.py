@@ -171,7 +171,8 @@ def _show(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
 def print_description(built: Built, wide: bool) -> None:
     """Print the inputs and outputs of a user's network, and its settings."""
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
 
     for side, types in (("input ", built.inputs), ("output", built.outputs)):
         for own in types:

@@ -14,7 +14,8 @@ def command(as_json: JsonOption = False) -> None:
     fails.
     """
     from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.doctor import examine, is_fit
 
     checks = examine()

@@ -142,7 +142,8 @@ def _values(tensor: np.ndarray) -> str:
 
 def _show(answer: Answer) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.system.inference import latency_steps
 
     outcome = answer.outcome

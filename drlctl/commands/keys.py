@@ -59,7 +59,8 @@ def new_command(keys: FolderOption = None) -> None:
 def show_command(keys: FolderOption = None, as_json: JsonOption = False) -> None:
     """Print the key of this host or user, and those that may connect."""
     from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.keys.keyring import Keyring, keys_dir, read_allowed
 
     ring = Keyring(keys or keys_dir())

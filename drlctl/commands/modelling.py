@@ -197,7 +197,8 @@ def print_heading(built: Built) -> None:
 
 def print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
     """Print a table of the variants.  `quality`: the title of their share of right answers."""
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.artifacts.reading import CLASS
 
     scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
@@ -227,7 +228,8 @@ def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...
 
 def _print_stages(built: Built, wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
 
     print_text()
     print_text("ms of each stage")
@@ -238,7 +240,8 @@ def _print_stages(built: Built, wide: bool) -> None:
 
 def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import saving_text
 
     print_text(f"variant {variant}")

@@ -37,7 +37,8 @@ app.command("exits")(modelling.exits_command)
 def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     """List the models of the zoo and your own."""
     from drlctl.console.output import print_json
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.modelling.models import list_models
 
     entries = list_models()
@@ -107,7 +108,8 @@ def split_command(
     equal shape from different depths are exits; other outputs are one answer.
     """
     from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.modelling.models import split_network
 
     split = split_network(target, shape, dtype, max_stages)
@@ -193,7 +195,8 @@ def _training(spec: ModelSpec) -> str:
 def print_difficulty(card: DifficultyCard, wide: bool) -> None:
     """Print how well the errors of each exit are predicted from the input, and whether the prediction is used."""
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
 
     print_text()
     print_text(f"prediction of errors from the input, fitted to {card.num_samples} validation pictures and evaluated on the test split:")
@@ -215,7 +218,8 @@ def print_difficulty(card: DifficultyCard, wide: bool) -> None:
 
 def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
     from drlctl.console.output import print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.artifacts.reading import CLASS
 
     print_text()

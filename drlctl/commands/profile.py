@@ -72,7 +72,8 @@ def command(
         )
     from drlctl.commands.models import print_difficulty
     from drlctl.console.output import ProgressLine, note, print_json, print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.energy.rapl import energy_difference
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.profiles import profile_path
@@ -125,7 +126,8 @@ def command(
 
 
 def _print_variants(profile: Profile, wide: bool) -> None:
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
 
     rows = []
     for name, variant in profile.variants.items():
@@ -143,7 +145,8 @@ def _of_running_nodes(
     from drlctl.agents.learned.hardware import hardware_of
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.remote import find_nodes
     from drlctl.workflows.profiles.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
@@ -190,7 +193,8 @@ def _of_running_nodes(
 def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a table."""
     from drlctl.console.output import note, print_json, print_text
-    from drlctl.experiments.output.terminal import Grid, print_grid
+    from drlctl.experiments.output.report import Grid
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import profile_from_tables
     from drlctl.runtime.profiling.tables.config import load_tables

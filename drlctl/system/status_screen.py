@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
-from drlctl.experiments.output.terminal import Grid, print_grid, print_lines
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, StatusReport
 from drlctl.system.status import Silent, SystemStatus

@@ -1,10 +1,16 @@
-"""A self-contained HTML page without scripts or external files, for wide and narrow screens, dark mode and print."""
+"""A report as one HTML page without scripts or external files, for wide and narrow screens, dark mode and print."""
 
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
+from itertools import groupby
+from pathlib import Path
+
+from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.text import printable
 
 STYLE = """
 :root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24; --soft: #59636e; --line: #d9dee4;
@@ -31,11 +37,12 @@ li { margin: .2rem 0; }
 table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums; min-width: 100%; }
 th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap; border-bottom: 1px solid var(--line);
   vertical-align: top; }
-th:first-child, td:first-child { text-align: left; }
+th:first-child, td:first-child, .text { text-align: left; }
+td.prose { white-space: normal; min-width: 14rem; }
 thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; }
 th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); }
 tr.learned, tr.learned td:first-child { background: var(--mark); } tr.learned td:first-child { font-weight: 700; }
-td.best b { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
+td.best b, b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
 .swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem; margin-right: .5rem; }
 figure { margin: .6rem 0 0; min-width: 0; max-width: 34rem; }
@@ -50,6 +57,102 @@ dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
   .swatch, tr.learned { print-color-adjust: exact; } }
 """
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
+
+
+def write_page(report: Report, path: Path, plots: Path) -> None:
+    """Write the page, and its figures into the folder `plots`.  Raises OSError, and MissingExtra without matplotlib."""
+    from drlctl.experiments.output.style import write_figure
+
+    figures = [block for block in report.blocks("page") if isinstance(block, Plot)]
+    pictures = {plot.name: write_figure(plots / plot.name, plot.draw) for plot in figures}
+    write_atomically(path, as_html(report, pictures).encode())
+
+
+def as_html(report: Report, pictures: Mapping[str, bytes]) -> str:
+    """The whole document.  `pictures` has the PNG of each plot by name; a plot without one is left out."""
+    sections = [_section(section, pictures) for section in report.sections if section.only != "terminal"]
+    return (
+        '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
+        f"<title>{_escaped(report.title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
+        f"{_tag('h1', report.title)}\n{''.join(sections)}</main>\n</body>\n</html>\n"
+    )
+
+
+def _section(section: Section, pictures: Mapping[str, bytes]) -> str:
+    content = ""
+    for is_narrow, blocks in groupby(section.blocks, _is_narrow):
+        html = "".join(_block(block, pictures) for block in blocks)
+        content += f'<div class="columns">{html}</div>' if is_narrow and html else html
+    heading = _tag("h2", section.title) if section.title else ""
+    return f"<section>{heading}{content}</section>\n" if content else ""
+
+
+def _is_narrow(block: Block) -> bool:
+    """Whether a block shares its row with such a neighbour."""
+    return isinstance(block, Plot) or (isinstance(block, Text) and block.style in ("good", "bad"))
+
+
+def _block(block: Block, pictures: Mapping[str, bytes]) -> str:
+    match block:
+        case Text():
+            return _text(block) if block.lines else ""
+        case Facts(pairs=pairs):
+            return "<dl>" + "".join(_tag("dt", name) + _tag("dd", value) for name, value in pairs) + "</dl>"
+        case Grid():
+            return _table(block)
+        case Plot(name=name):
+            return _figure(block, pictures[name]) if pictures.get(name) else ""
+        case Sheet():
+            return ""
+
+
+def _text(text: Text) -> str:
+    if text.style == "code":
+        return "<pre>" + "\n".join(map(_escaped, text.lines)) + "</pre>"
+    if text.style in ("plain", "soft", "headline"):
+        return "".join(_tag("p", line, text.style) for line in text.lines if line)
+    items = "<ul>" + "".join(_tag("li", line) for line in text.lines) + "</ul>"
+    if text.style == "list":
+        return items
+    kind = "note" if text.style == "note" else f"card {text.style}"
+    return f'<div class="{kind}">{_tag("h3", text.title)}{items}</div>'
+
+
+def _figure(plot: Plot, png: bytes) -> str:
+    description = _escaped(f"{plot.title}. {plot.caption}")
+    image = f'<img src="data:image/png;base64,{b64encode(png).decode()}" alt="{description}">'
+    return f"<figure>{_tag('h3', plot.title)}{image}{_tag('figcaption', plot.caption)}</figure>\n"
+
+
+def _table(grid: Grid) -> str:
+    """A table that scrolls sideways on narrow screens."""
+    kinds = [
+        "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
+        for index, title in enumerate(grid.header)
+    ]
+    head = "".join(f'<th scope="col"{_class(kind)}>{_escaped(title)}</th>' for title, kind in zip(grid.header, kinds, strict=True))
+    body = ""
+    for index, row in enumerate(grid.rows):
+        cells = "".join(_cell(Cell(cell) if isinstance(cell, str) else cell, kind) for cell, kind in zip(row, kinds, strict=True))
+        body += f"<tr{_class('learned' if index == grid.emphasised else '')}>{cells}</tr>\n"
+    return f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n</table></div>'
+
+
+def _cell(cell: Cell, kind: str) -> str:
+    swatch = f'<span class="swatch" style="background:{_escaped(cell.colour)}"></span>' if cell.colour else ""
+    value = _tag("b", cell.text, "best") if cell.best else _escaped(cell.text)
+    below = _tag("small", cell.below) if cell.below else ""
+    return f"<td{_class(kind)}>{swatch}{value}{below}</td>"
+
+
+def _tag(name: str, text: str, kind: str = "") -> str:
+    return f"<{name}{_class(kind)}>{_escaped(text)}</{name}>"
+
+
+def _escaped(text: str) -> str:
+    return escape(printable(text))
 
 
 def page(title: str, sections: Iterable[str]) -> str:

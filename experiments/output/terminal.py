@@ -10,6 +10,7 @@ from typing import TextIO
 
 import msgspec
 
+from drlctl.experiments.output.report import Facts, Grid, Report, Text
 from drlctl.runtime.text import printable
 
 GAP = 2
@@ -18,25 +19,28 @@ PROSE_CHARS = 24
 """Least width of a column of free text."""
 
 
-class Grid(msgspec.Struct, frozen=True, kw_only=True):
-    """A table of text, the most important columns first.  Numbers are aligned right, text left."""
-
-    header: tuple[str, ...]
-    rows: tuple[tuple[str, ...], ...]
-    emphasised: int | None = None
-    """Index of the learned policy's row."""
-    prose: str = ""
-    """Title of a column of free text, which is wrapped between words."""
+def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
+    """Print the text and the tables of a report; all columns if `wide`."""
+    for block in report.blocks("terminal"):
+        match block:
+            case Text(lines=lines, title=title) if title and lines:
+                print_lines([f"{title}:", *(f"  {line}" for line in lines)], file)
+            case Text(lines=lines):
+                print_lines(lines, file)
+            case Facts(pairs=pairs):
+                print_lines((f"{name}: {value}" for name, value in pairs), file)
+            case Grid():
+                print_grid(block, file, wide=wide)
 
 
 def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) -> None:
     """Print as many columns as fit, and name the others; all of them if `wide`.  Colour only on a terminal, and not with NO_COLOR."""
     from rich.console import Console
     from rich.table import Table
-    from rich.text import Text
+    from rich.text import Text as Literally
 
     stream = file or sys.stdout
-    rows = tuple(tuple(map(printable, row)) for row in grid.rows)
+    rows = tuple(tuple(printable(str(cell)) for cell in row) for row in grid.rows)
     grid = msgspec.structs.replace(grid, header=tuple(map(printable, grid.header)), rows=rows)
     width = Console(file=stream).width
     widths = _widths(grid, whole_titles=True)
@@ -47,14 +51,13 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     columns = []
     for column, (title, needed) in enumerate(zip(grid.header, widths, strict=False)):
-        cells = [row[column] for row in grid.rows]
+        cells = grid.column(column)
         if title == grid.prose and not wide:
             cells = [_fill(cell, needed + max(0, width - _total(widths))) for cell in cells]
-        is_number = column > 0 and all(cell[:1] in "+-.0123456789" for cell in cells)
-        table.add_column(Text(_fill(title, needed)), justify="right" if is_number else "left", no_wrap=True)
+        table.add_column(Literally(_fill(title, needed)), justify="right" if grid.is_numeric(column) else "left", no_wrap=True)
         columns.append(cells)
     for index, row in enumerate(zip(*columns, strict=True)):
-        table.add_row(*map(Text, row), style="bold green" if index == grid.emphasised else None)
+        table.add_row(*map(Literally, row), style="bold green" if index == grid.emphasised else None)
     console = Console(file=stream, highlight=False, width=10_000)  # nothing is cut or folded
     with console.capture() as capture:
         console.print(table)
@@ -87,7 +90,7 @@ def _widths(grid: Grid, *, whole_titles: bool) -> list[int]:
     """Characters that each column needs for its longest cell, and for its title or the longest word in it."""
     widths = []
     for column, title in enumerate(grid.header):
-        longest = max((len(row[column]) for row in grid.rows), default=1)
+        longest = max(map(len, grid.column(column)), default=1)
         words = [title] if whole_titles else title.split()
         widths.append(max(min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words)))
     return widths

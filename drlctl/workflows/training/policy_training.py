@@ -12,7 +12,7 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import training_steps
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
 
 NEAR_BEST = 0.99

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.experiments.studies.levels.claims import CLAIMS, COUNT_TOLERANCE, PARTS, SHOWN, TIME_TOLERANCE, Finding, Part, overall
 from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
 from drlctl.experiments.studies.levels.scale import LEVELS

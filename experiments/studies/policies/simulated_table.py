@@ -9,11 +9,12 @@ from typing import TextIO
 import msgspec
 
 from drlctl.envs.simulation.supported import left_out_notice
-from drlctl.experiments.output.terminal import Grid, print_grid, print_lines
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.tables import as_csv, as_latex
+from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.experiments.results.metrics import COST, METRICS
 from drlctl.experiments.studies.policies.simulated import SimulatedPolicy, SimulatedSummary
 from drlctl.experiments.studies.policies.table import interval_text
-from drlctl.experiments.studies.policies.tables import as_csv, as_latex
 from drlctl.runtime.files import write_atomically
 
 

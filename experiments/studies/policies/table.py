@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import TextIO
 
 from drlctl.envs.simulation.supported import left_out_notice
-from drlctl.experiments.output.terminal import Grid, print_grid, print_lines
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.experiments.results.difference import TOO_FEW, USELESS, Difference
 from drlctl.experiments.results.metrics import COST, metrics_in
 from drlctl.experiments.studies.policies.conclusions import conclude, fallback_notice, host_notice, lost_episodes, seeds_notice

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.experiments.studies.replay.measures import MEASURES
 from drlctl.experiments.studies.replay.play import PlayedExperiment, PlayedRow
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.experiments.results.metrics import metrics_in, metrics_legend
 from drlctl.experiments.results.stats import Estimate
 from drlctl.experiments.studies.techniques.effects import Effect, Setting

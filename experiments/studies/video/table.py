@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
 from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.measure import Cost, cost_of
 from drlctl.experiments.studies.video.strategies import StreamReport

@@ -10,11 +10,12 @@ import signal
 import sys
 
 import pytest
+from drlctl.experiments.output.report import Grid
 
 from drlctl.console import output
 from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm, report
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
-from drlctl.experiments.output.terminal import Grid, print_grid
+from drlctl.experiments.output.terminal import print_grid
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.runtime.extras import EXTRAS, require
 from drlctl.serving.http_status import parse_host_port

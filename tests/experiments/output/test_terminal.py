@@ -6,7 +6,8 @@ import io
 
 import pytest
 
-from drlctl.experiments.output.terminal import Grid, print_grid, print_lines, wrapped
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.terminal import print_grid, print_lines, wrapped
 
 GRID = Grid(
     header=("name", "median ms", "energy mJ", "detail"),

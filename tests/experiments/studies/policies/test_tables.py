@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.experiments.output.terminal import Grid
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.tables import as_csv, as_latex
 from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
-from drlctl.experiments.studies.policies.tables import as_csv, as_latex
 from tests.experiments.results.test_metrics import OLD_RUN
 
 
