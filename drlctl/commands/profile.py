@@ -165,9 +165,7 @@ def _of_running_nodes(
     for line in (f"profile: {scenario.profile}", f"scenario: {path}", *profile.steal_notice(), *profile.provider_notice()):
         note(line)
     if any(abs(one.error_fraction) > DISTURBED_FRACTION for one in agreement):
-        note(
-            f"the simulator is off by more than {DISTURBED_FRACTION:.0%} for some decisions; measure again at a quieter time"
-        )
+        note(f"the simulator is off by more than {DISTURBED_FRACTION:.0%} for some decisions; measure again at a quieter time")
     if as_json:
         print_json({"profile": profile, "residuals": residuals, "agreement": agreement, "scenario": str(path)})
         return

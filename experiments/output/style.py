@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from drlctl.agents.training.folder import CurvePoint
-from drlctl.experiments.output.palette import DASHES, GRID, INK, OTHER_DASHES, PAPER, SOFT, policy_colour
-from drlctl.experiments.results.records import Record
-from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
 from drlctl.runtime.errors import MissingExtra
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.link_rates import RateConfig
 
 try:
     from matplotlib import rc_context
@@ -27,7 +20,7 @@ try:
 except ImportError as exc:
     raise MissingExtra("plots need matplotlib, which is not installed: pip install 'drlctl[report]'") from exc
 
-__all__ = ["COLUMN_INCHES", "Axes", "Figure", "PlotData", "colour", "dash", "emphasise", "legend_below", "plain_log", "write_figure"]
+__all__ = ["COLUMN_INCHES", "Axes", "Figure", "legend_below", "plain_log", "write_figure"]
 
 COLUMN_INCHES = 3.5
 """Width of every figure: one column of a two-column paper (IEEE)."""
@@ -72,26 +65,6 @@ _SETTINGS: dict[Any, Any] = {
 }
 
 
-class PlotData(msgspec.Struct, frozen=True, kw_only=True):
-    """The data of a run's figures."""
-
-    summary: Summary
-    records: Sequence[Record]
-    curve: Sequence[CurvePoint] = ()
-    """Evaluations during the training of the learned policy, if it was trained in this run."""
-    scores: Mapping[str, float] = {}
-    """Policy -> mean cost on the simulated episodes of these evaluations."""
-    uplink: RateConfig | None = None
-    """The rate of the emulated uplink; None for a real one."""
-    profile: Profile | None = None
-    """That of the run, if it has one."""
-
-    @property
-    def policies(self) -> tuple[str, ...]:
-        """Cheapest first."""
-        return tuple(self.summary.policies)
-
-
 def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
     """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.  Returns the PNG.
 
@@ -111,27 +84,11 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
     return files["png"]
 
 
-def colour(data: PlotData, policy: str) -> str:
-    """The policy's colour in every figure of a run."""
-    return policy_colour(policy, data.summary.policies, data.summary.learned)
-
-
-def dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
-    """The policy's line style, so that lines differ without colour too."""
-    return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
-
-
 def plain_log(axis: Axis) -> None:
     """Label a logarithmic axis at 1, 2 and 5 times powers of ten, in ordinary figures."""
     axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
     axis.set_major_formatter(lambda value, _: f"{value:g}")
     axis.set_minor_formatter(NullFormatter())
-
-
-def emphasise(axes: Axes, names: Sequence[str], data: PlotData) -> None:
-    """Set the learned policy's name on the y axis in bold; `names` label its ticks."""
-    for text, name in zip(axes.get_yticklabels(), names, strict=True):
-        text.set_fontweight("bold" if name == data.summary.learned else "normal")
 
 
 def legend_below(figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from drlctl.experiments.output import page
 from drlctl.experiments.output.palette import INK
-from drlctl.experiments.output.style import PlotData, colour
 from drlctl.experiments.results.metrics import Metric, metrics_in
 from drlctl.experiments.running.sim_to_live import SimToLive
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 from drlctl.experiments.studies.policies.table import DIFFERENCE, cost_interval, difference_text, shown_difference
 

@@ -10,11 +10,11 @@ import signal
 import sys
 
 import pytest
-from drlctl.experiments.output.report import Grid
 
 from drlctl.console import output
 from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm, report
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
+from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.runtime.extras import EXTRAS, require

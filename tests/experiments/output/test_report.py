@@ -45,7 +45,7 @@ def test_sections_for_one_medium_and_empty_ones() -> None:
 
 
 def test_figures_are_in_the_page_and_in_files(tmp_path: Path) -> None:
-    drawn = Plot(name="drawn", title="Drawn", caption="", draw=lambda: Figure(figsize=(1, 1)))
+    drawn = Plot(name="drawn", title="Drawn", caption="", draw=lambda: Figure(figsize=(1, 1)).subplots().figure)
     absent = Plot(name="absent", title="Absent", caption="", draw=lambda: None)
     write_page(Report("Title", [Section("", [drawn, absent])]), tmp_path / "report.html", tmp_path / "plots")
     html = (tmp_path / "report.html").read_text()

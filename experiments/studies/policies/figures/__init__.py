@@ -6,10 +6,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from drlctl.experiments.output.style import Figure, PlotData, write_figure
+from drlctl.experiments.output.style import Figure, write_figure
 from drlctl.experiments.studies.policies.figures.agreement import BAND, predicted_latency, simulated_latency
 from drlctl.experiments.studies.policies.figures.choices import choices, choices_by_rate
 from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy, cost_differences
+from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import cuts, exits, placements
 from drlctl.experiments.studies.policies.figures.latency import latency_breakdown, latency_distribution
 from drlctl.experiments.studies.policies.figures.learning import learning_curve

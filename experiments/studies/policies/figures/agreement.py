@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, PlotData, colour, legend_below, plain_log
+from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below, plain_log
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.running.sim_to_live import by_policy
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour
 
 BAND = 1.25
 """The grey band holds expectations within this factor of the measured latency."""

@@ -8,9 +8,10 @@ from typing import Any
 import numpy as np
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, PlotData, legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.running.placement import DEVICE_ONLY, INNER_CUT, choice
+from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import share_bars
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, RateConfig, draw_trace

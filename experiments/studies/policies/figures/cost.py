@@ -6,8 +6,9 @@ import numpy as np
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, PlotData, colour, emphasise, legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below
 from drlctl.experiments.studies.policies.cost_terms import term_label
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, emphasise
 
 WIDEST = 2.0
 """Intervals of few seeds can be very long.  They end at this multiple of the largest cost, so that the rest stays visible."""

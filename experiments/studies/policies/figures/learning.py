@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, PlotData, colour, dash, legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
 
 
 def learning_curve(data: PlotData) -> Figure | None:

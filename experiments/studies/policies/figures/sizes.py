@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, PlotData, legend_below, plain_log
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
+from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
 

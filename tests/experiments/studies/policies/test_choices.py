@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from drlctl.experiments.output.style import PlotData
 from drlctl.experiments.studies.policies.figures.choices import NUM_RATES, choices_by_rate
+from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.runtime.transport.link_rates import CellularRate, RateConfig, TraceRate
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of

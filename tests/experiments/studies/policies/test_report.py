@@ -13,13 +13,14 @@ import pytest
 from PIL import Image
 
 from drlctl.envs.objective import TERMS, Objective
-from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, colour, dash
+from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.cost_terms import cost_definition
 from drlctl.experiments.studies.policies.figures import PLOTS, PlotData, write_figure
 from drlctl.experiments.studies.policies.figures.cost import cost_by_policy
+from drlctl.experiments.studies.policies.figures.data import colour, dash
 from drlctl.experiments.studies.policies.report import render_report, write_report
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.errors import InvalidInput

@@ -1,0 +1,51 @@
+"""The data of the figures of a comparison, and the look of each policy in them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from drlctl.agents.training.folder import CurvePoint
+from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, policy_colour
+from drlctl.experiments.output.style import Axes
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.transport.link_rates import RateConfig
+
+
+class PlotData(msgspec.Struct, frozen=True, kw_only=True):
+    """The data of a run's figures."""
+
+    summary: Summary
+    records: Sequence[Record]
+    curve: Sequence[CurvePoint] = ()
+    """Evaluations during the training of the learned policy, if it was trained in this run."""
+    scores: Mapping[str, float] = {}
+    """Policy -> mean cost on the simulated episodes of these evaluations."""
+    uplink: RateConfig | None = None
+    """The rate of the emulated uplink; None for a real one."""
+    profile: Profile | None = None
+    """That of the run, if it has one."""
+
+    @property
+    def policies(self) -> tuple[str, ...]:
+        """Cheapest first."""
+        return tuple(self.summary.policies)
+
+
+def colour(data: PlotData, policy: str) -> str:
+    """The policy's colour in every figure of a run."""
+    return policy_colour(policy, data.summary.policies, data.summary.learned)
+
+
+def dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
+    """The policy's line style, so that lines differ without colour too."""
+    return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
+
+
+def emphasise(axes: Axes, names: Sequence[str], data: PlotData) -> None:
+    """Set the learned policy's name on the y axis in bold; `names` label its ticks."""
+    for text, name in zip(axes.get_yticklabels(), names, strict=True):
+        text.set_fontweight("bold" if name == data.summary.learned else "normal")
