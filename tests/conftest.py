@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import sys
 import tempfile
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -13,7 +16,8 @@ from hypothesis import settings
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
 
-os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process that tests start compiles this project
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process compiles this project
+sys.dont_write_bytecode = False
 DATA_HOME = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
 os.environ["XDG_DATA_HOME"] = DATA_HOME.name  # so that tests neither see nor change the user's own models
 os.environ.pop("DRLCTL_MODELS", None)
@@ -33,6 +37,17 @@ def pytest_configure() -> None:
 def pytest_unconfigure() -> None:
     """Remove the models that tests have added."""
     DATA_HOME.cleanup()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the imported modules from the garbage collector, which would search their millions of objects again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
