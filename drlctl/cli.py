@@ -30,7 +30,6 @@ from drlctl.commands import (
     status,
     techniques,
     train,
-    tune,
     up,
     video,
 )
@@ -41,7 +40,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 
 GROUPS = {
     "Start here": (demo, doctor),
-    "Train": (profile, train, tune, learn, fit),
+    "Train": (profile, train, learn, fit),
     "Deploy": (up, node, serve, infer, status, move, keys),
     "Evaluate": (evaluate, report, replay, techniques, levels, video),
     "Models": (models,),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,7 +12,7 @@ import msgspec
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files
+from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, setting_tables
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, NotNegative
@@ -52,12 +52,14 @@ NO_TECHNIQUES = Techniques()
 
 
 class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The length of the agent's training, and its number of parallel environments."""
+    """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
     """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, or 200,000 in the slower event-driven simulator."""
     num_envs: AtLeastOne | None = None
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 500,000 decisions."""
+    settings: dict[str, Any] = {}
+    """Settings of the learning algorithm that are not its defaults, like `learning_rate`. A wrong name prints all."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -199,10 +201,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return hashlib.sha256(data).hexdigest()
 
 
-def load_scenario(name_or_path: str | Path, allow: Iterable[str] = ()) -> Scenario:
+def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settings: Sequence[str] | None = None) -> Scenario:
     """Load a shipped scenario by name, or a TOML file by path.  Paths in the file are relative to its folder.
 
-    With `extends = "congested"`, a file needs only the keys that differ from this shipped scenario.
+    With `extends = "congested"`, a file needs only the keys that differ from this shipped scenario.  `settings` then change further keys,
+    as in `with_settings`.
 
     A file may come from somebody else.  So it can use only networks that come with drlctl, files in its own folder, and what `allow` or
     the environment variable DRLCTL_ALLOW names: networks as `package.module:factory`, files and folders.
@@ -211,14 +214,28 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = ()) -> Scenar
     """
     text = str(name_or_path)
     if text in shipped_scenarios():
-        return decode_config(_load_tables(SCENARIO_DIR / f"{text}.toml"), Scenario, f"scenario {text}")
+        return with_settings(decode_config(_load_tables(SCENARIO_DIR / f"{text}.toml"), Scenario, f"scenario {text}"), settings)
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
         raise InvalidConfig(f"{unknown_name('scenario', text, shipped_scenarios())}; or give the path of a .toml file")
     allowed, scenario = allowed_names(allow), read_scenario(path)
     check_networks([scenario.fit], allowed, str(path))
     check_files(scenario, allowed, path)
-    return scenario
+    return with_settings(scenario, settings)
+
+
+def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
+    """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.  The last change of a key counts.
+
+    Settings come from the user, so they may name any network and any file.  Paths are relative to the current folder.
+    Raises InvalidConfig with the wrong key and the allowed values.
+    """
+    if not settings:
+        return scenario
+    tables = msgspec.to_builtins(scenario)
+    for setting in settings:
+        tables = changed(tables, setting_tables(setting))
+    return locate_files(decode_config(tables, Scenario, f"scenario {scenario.name} with the given options"), Path.cwd())
 
 
 def read_scenario(path: Path) -> Scenario:

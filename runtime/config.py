@@ -73,6 +73,21 @@ def load_toml(path: Path) -> dict[str, Any]:
         raise InvalidConfig(f"{path} is not valid TOML: {exc}") from exc
 
 
+def setting_tables(setting: str) -> dict[str, Any]:
+    """`a.b=1` as the tables `{"a": {"b": 1}}`. The value is TOML, or else text without quotes. Raises InvalidConfig."""
+    key, equals, text = setting.partition("=")
+    if not equals:
+        raise InvalidConfig(f"a setting has the form KEY=VALUE, like workload.rate_per_s=20, got {setting!r}")
+    try:
+        value = tomllib.loads(f"value = {text}", parse_float=_finite)["value"]
+    except ValueError:
+        value = text
+    first, *inner = key.strip().split(".")
+    for name in reversed(inner):
+        value = {name: value}
+    return {first: value}
+
+
 def locate_files(config: S, folder: Path) -> S:
     """Make the relative paths in FilePath and NameOrPath fields absolute, relative to `folder`.
 

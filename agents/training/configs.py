@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import tomllib
-from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from drlctl.agents.learned.network import Activation
 from drlctl.runtime.config import decode_config
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import AtLeastOne, Fraction, NotNegative, Positive
 
 Algorithm = Literal["ppo", "dqn"]
@@ -85,27 +81,6 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
 
 
-def config_of(algo: Algorithm, changes: Iterable[str]) -> PPOConfig | DQNConfig:
-    """The algorithm's default settings with changes such as `learning_rate=1e-3` and `network.hidden_size=64`.
-
-    Raises InvalidConfig, with the settings or the range that are allowed.
-    """
-    lines = []
-    for change in changes:
-        name, equals, value = change.partition("=")
-        if not equals:
-            raise InvalidConfig(f"a setting has the form name=value, like learning_rate=1e-3, got {change!r}")
-        lines.append(f"{name} = {value if _is_toml(value) else json.dumps(value)}")
-    try:
-        tables = tomllib.loads("\n".join(lines))
-    except tomllib.TOMLDecodeError as exc:
-        raise InvalidConfig(f"the settings {', '.join(changes)} cannot be read: {exc}; each name may occur once") from exc
-    return decode_config(tables, CONFIGS[algo], f"settings of {algo}")
-
-
-def _is_toml(value: str) -> bool:
-    """Whether this is a value in TOML; text without quotes is not."""
-    try:
-        return len(tomllib.loads(f"value = {value}")) == 1
-    except tomllib.TOMLDecodeError:
-        return False
+def config_of(algo: Algorithm, settings: dict[str, Any]) -> PPOConfig | DQNConfig:
+    """The algorithm's defaults with a scenario's `training.settings`.  Raises InvalidConfig with the allowed names or range."""
+    return decode_config(settings, CONFIGS[algo], f"training.settings of {algo}")

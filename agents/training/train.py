@@ -20,7 +20,7 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.hardware import hardware_of
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
-from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig
+from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
 from drlctl.agents.training.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunFolder, RunRequest
 from drlctl.agents.training.scoring import CandidateScorer
@@ -84,7 +84,7 @@ def train(
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
-    `timesteps` and `num_envs` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
+    `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
     give the same network.
@@ -104,7 +104,7 @@ def train(
     """
     torch.set_num_threads(1)
     timesteps = timesteps or training_steps(scenario)
-    settings = config or (PPOConfig() if algo == "ppo" else DQNConfig())
+    settings = config or config_of(algo, scenario.training.settings)
     chosen = decisions or catalogued(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
     if scenario.job is not None:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, NameOption, OutOption, SeedOption, WideOption
+from drlctl.commands.options import JsonOption, NameOption, OutOption, SeedOption, SetOption, WideOption
 from drlctl.console.completion import complete_scenario
 
 
@@ -15,6 +15,7 @@ def command(
     scenario: Annotated[
         str, typer.Option(help="A shipped scenario, or the path of a .toml file.", autocompletion=complete_scenario)
     ] = "congested",
+    settings: SetOption = None,
     quick: Annotated[bool, typer.Option("--quick", help="Train little and run one short episode per policy, to see it work.")] = False,
     seed: SeedOption = 0,
     out: OutOption = Path("runs"),
@@ -34,7 +35,7 @@ def command(
     from drlctl.experiments.studies.policies.table import print_summary
     from drlctl.runtime.extras import require
 
-    chosen = load_scenario(scenario)
+    chosen = load_scenario(scenario, settings=settings)
     require("train", "report")
     from drlctl.workflows.demo import quickened, run_demo
 

@@ -15,6 +15,7 @@ from drlctl.commands.options import (
     OutOption,
     ProfileOption,
     RayOption,
+    SetOption,
     WideOption,
 )
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
@@ -32,6 +33,7 @@ def command(
         ),
     ] = None,
     model: ModelOption = "",
+    settings: SetOption = None,
     profile: ProfileOption = None,
     bundle: Annotated[
         list[Path] | None,
@@ -97,7 +99,7 @@ def command(
         from drlctl.console.output import note, print_json
         from drlctl.experiments.studies.policies.simulated_table import print_simulated, write_simulated
 
-        summaries = _simulated(scenarios, model, profile, bundles, policy or [], reference, requests, episodes, ray)
+        summaries = _simulated(scenarios, settings, model, profile, bundles, policy or [], reference, requests, episodes, ray)
         if name is not None:
             write_simulated(out / name, summaries)
             note(f"tables: {out / name}")
@@ -108,7 +110,7 @@ def command(
         return
     if len(scenarios) > 1 or len(bundles) > 1:
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
-    chosen, only = load_scenario(scenarios[0]), bundles[0] if bundles else None
+    chosen, only = load_scenario(scenarios[0], settings=settings), bundles[0] if bundles else None
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
     from drlctl.experiments.studies.policies.table import print_summary
@@ -151,6 +153,7 @@ def command(
 
 def _simulated(
     scenarios: list[str],
+    settings: list[str] | None,
     model: str,
     profile: Path | None,
     bundles: list[Path],
@@ -173,7 +176,7 @@ def _simulated(
         require("ray")
     summaries = []
     for scenario in scenarios:
-        chosen = with_evaluation(load_scenario(scenario), (), num_requests)
+        chosen = with_evaluation(load_scenario(scenario, settings=settings), (), num_requests)
         found = find_pair(chosen, model or bundled_model(bundles[0] if bundles else None), profile)
         if found is None:
             option = f" --model {model}" if model else ""

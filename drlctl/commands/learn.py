@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument, TimestepsOption
+from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument, SetOption, TimestepsOption
 from drlctl.console.completion import complete_bundle
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ def command(
     bundle: Annotated[Path, typer.Option(help="The policy with which the controller was started.", autocompletion=complete_bundle)],
     learning: Annotated[Path, typer.Option(help="The folder that the controller has as --learning.")],
     scenario: ScenarioArgument = "congested",
+    settings: SetOption = None,
     profile: ProfileOption = None,
     keys: Annotated[
         Path | None, typer.Option(help="Folder of the learner's own key, which signs its policies [default: this user's key, if any].")
@@ -50,7 +51,9 @@ def command(
     from drlctl.runtime.keys.keyring import Keyring, own_key
     from drlctl.serving.controller.recorder import read_recorded
 
-    chosen, trained, key = load_scenario(scenario), load_bundle(bundle), Keyring(keys).own if keys is not None else own_key()
+    chosen = load_scenario(scenario, settings=settings)
+    trained = load_bundle(bundle)
+    key = Keyring(keys).own if keys is not None else own_key()
     if keys is not None:
         os.environ["DRLCTL_KEYS"] = str(keys)  # training would else read this user's key, which a sandbox may hide
     require("train")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption
 from drlctl.console.completion import complete_model, complete_scenario
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ def command(
             help="Scenario with the model and the settings: a shipped one, or the path of a .toml file.", autocompletion=complete_scenario
         ),
     ] = "congested",
+    settings: SetOption = None,
     listen: Annotated[
         str, typer.Option(help="Address for the tier below and clients: tcp://HOST:PORT or ipc://PATH; port * is a free one.")
     ] = "tcp://127.0.0.1:*",
@@ -139,7 +140,7 @@ def command(
         require("otel")
     pages = _pages(http, listen, certificate, keys, insecure) if http else None
     config = node_config(
-        load_scenario(scenario, allow_network or ()),
+        load_scenario(scenario, allow_network or (), settings=settings),
         tier.value,
         listen=listen,
         upstream=upstream[0] if upstream else "",

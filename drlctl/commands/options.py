@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -69,8 +71,9 @@ SetOption = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
-        metavar="NAME=VALUE",
-        help="Change a setting of the learning algorithm, like learning_rate=1e-3; a wrong name prints all [default: none].",
+        metavar="KEY=VALUE",
+        help="Change a key of the scenario, like workload.rate_per_s=20; may be repeated. A wrong key prints the allowed ones"
+        " [default: none].",
     ),
 ]
 TimestepsOption = Annotated[
@@ -104,3 +107,8 @@ NameOption = Annotated[str | None, typer.Option("--name", help="Name of the run'
 def split_names(text: str) -> tuple[str, ...]:
     """Read `fp32,int8`; an empty text has no names."""
     return tuple(part.strip() for part in text.split(",")) if text else ()
+
+
+def as_options(settings: Sequence[str] | None) -> str:
+    """` --set KEY=VALUE` for each setting, to follow the scenario in a suggested command."""
+    return "".join(f" --set {shlex.quote(setting)}" for setting in settings or ())

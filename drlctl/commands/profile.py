@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption, ModelOption, ScenarioArgument, WideOption
+from drlctl.commands.options import InsecureOption, JsonOption, ModelOption, ScenarioArgument, SetOption, WideOption
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 def command(
     scenario: ScenarioArgument = "congested",
+    settings: SetOption = None,
     model: ModelOption = "",
     address: Annotated[
         list[str] | None,
@@ -60,7 +61,7 @@ def command(
         return
     from drlctl.envs.scenario import load_scenario
 
-    chosen = load_scenario(scenario)
+    chosen = load_scenario(scenario, settings=settings)
     if address:
         _of_running_nodes(
             chosen.of_model(model or chosen.model), Path(scenario), address, out, insecure=insecure, wide=wide, as_json=as_json

@@ -17,10 +17,14 @@ from drlctl.commands.options import (
     SeedOption,
     SetOption,
     TimestepsOption,
+    as_options,
 )
 
 if TYPE_CHECKING:
-    from drlctl.workflows.training.policy_training import Trained
+    from drlctl.workflows.training.policy_training import Trained, Training
+
+NUM_SHOWN = 5
+"""Trials in the table of a search."""
 
 
 class AlgorithmName(StrEnum):
@@ -30,14 +34,11 @@ class AlgorithmName(StrEnum):
     dqn = "dqn"
 
 
-AlgorithmOption = Annotated[AlgorithmName, typer.Option(help="Learning algorithm.")]
-
-
 def command(
     scenario: ScenarioArgument = "congested",
     model: ModelOption = "",
     profile: ProfileOption = None,
-    algo: AlgorithmOption = AlgorithmName.ppo,
+    algo: Annotated[AlgorithmName, typer.Option(help="Learning algorithm.")] = AlgorithmName.ppo,
     n_timesteps: TimestepsOption = None,
     n_envs: Annotated[
         int | None, typer.Option("--n-envs", min=1, help="Number of environments simulated at once [default: the scenario's].")
@@ -45,12 +46,22 @@ def command(
     settings: SetOption = None,
     seed: SeedOption = 0,
     seeds: Annotated[int, typer.Option("--seeds", min=1, help="Train this many policies, with the seeds from --seed on.")] = 1,
+    trials: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Search the algorithm's settings with Optuna, in this many trainings; needs the extra `tune` [default: no search]."
+        ),
+    ] = None,
+    storage: Annotated[
+        str, typer.Option(help="With --trials: address of Optuna's storage. A search that exists there goes on [default: in OUT/study.db].")
+    ] = "",
     out: Annotated[
-        Path,
+        Path | None,
         typer.Option(
             help="Folder for the bundle, the learning curve and the checkpoint. If it has a result, the next free one: OUT-2, ..."
+            " [default: runs/train; with --trials runs/tune]."
         ),
-    ] = Path("runs/train"),
+    ] = None,
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue the training in --out from its last checkpoint; give the same options as before.")
     ] = False,
@@ -61,46 +72,102 @@ def command(
     ray: RayOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Train a policy for a scenario in the simulator.
+    """Train an offloading policy in the simulator.
 
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
-    A model without a profile is measured first.
+    A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
+
+    With --trials, the other settings are searched, beginning with their defaults.  Run the same command again for more trials.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.console.output import ProgressLine, note, print_json
+    from drlctl.console.output import note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
 
-    chosen, config = load_scenario(scenario), config_of(algo.value, settings or ())
-    require("train", *(["tensorboard"] if tensorboard else []), *(["ray"] if ray else []))
-    from drlctl.agents.learned.hardware import hardware_of
+    if trials and (seeds > 1 or resume or overwrite):
+        raise typer.BadParameter(
+            "a search has one seed and goes on by itself; leave out --seeds, --resume and --overwrite", param_hint="--trials"
+        )
+    if storage and not trials:
+        raise typer.BadParameter("it has an effect only with --trials; leave it out", param_hint="--storage")
+    chosen = load_scenario(scenario, settings=settings)
+    config = config_of(algo.value, chosen.training.settings)
+    require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray, "tune": trials}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
-    from drlctl.envs.simulation.supported import not_trained_on, training_notice
+    from drlctl.envs.simulation.supported import training_notice
     from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, has_result, train_seeds
+    from drlctl.workflows.training.policy_training import Training
 
-    if resume and not has_result(out):
-        raise typer.BadParameter(f"{out} has no training to continue; --out chooses the folder", param_hint="--resume")
-    if not (resume or overwrite) and has_result(out):
-        before, out = out, free_folder(out)
-        note(f"{before} has an earlier result, so this one goes to {out}")
-    if overwrite and not resume:
-        forget_checkpoints(out)
+    folder = (out or Path("runs/tune")) if trials else _folder(out or Path("runs/train"), resume=resume, overwrite=overwrite)
     chosen, fitting = ensure_pair(chosen, model, profile)
-
     for line in training_notice(chosen):
         note(line)
     training = Training(
         scenario=with_queue_factors(chosen, fitting),
         profile=fitting,
         algo=algo.value,
+        seed=seed,
         timesteps=n_timesteps,
         num_envs=n_envs,
         config=config,
         tensorboard=tensorboard,
     )
+    source = scenario + as_options(settings)
+    if trials:
+        _search(training, trials, storage, folder, ray, source, as_json=as_json)
+    else:
+        _train(training, seeds, folder, ray, source, as_json=as_json)
+
+
+def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
+    """The folder for a training.  An earlier result in it is replaced only with `overwrite`."""
+    from drlctl.console.output import note
+    from drlctl.workflows.training.policy_training import forget_checkpoints, free_folder, has_result
+
+    if resume:
+        if not has_result(out):
+            raise typer.BadParameter(f"{out} has no training to continue; --out chooses the folder", param_hint="--resume")
+        return out
+    if overwrite:
+        forget_checkpoints(out)
+        return out
+    free = free_folder(out)
+    if free != out:
+        note(f"{out} has an earlier result, so this one goes to {free}")
+    return free
+
+
+def _search(training: Training, num_trials: int, storage: str, out: Path, ray: str, source: str, *, as_json: bool) -> None:
+    """Run trials, and print the best.  `source` is the scenario with its settings, for the next command."""
+    from drlctl.console.output import ProgressLine, note, print_json, print_text
+    from drlctl.experiments.output.terminal import print_grid
+    from drlctl.workflows.training.tuning import open_study, trials_table, tune
+
+    out.mkdir(parents=True, exist_ok=True)
+    name = f"{training.scenario.name}-{training.scenario.model}-{training.algo}"
+    address = storage or f"sqlite:///{out}/study.db"
+    study = open_study(address, name, training.seed)
+    note(f"study {name} in {address}, which has {len(study.trials)} trials")
     with ProgressLine() as progress:
-        results = train_seeds(training, range(seed, seed + seeds), out, ray, progress)
+        found = tune(study, training, num_trials, out / name, fixed=list(training.scenario.training.settings), ray=ray, progress=progress)
+    best = [f"training.settings.{setting}={value:.4g}" for setting, value in found[0].params.items()]
+    if as_json:
+        print_json({"storage": address, "study": name, "cost": found[0].value, "settings": best, "trials": len(found)})
+        return
+    print_text(f"mean cost per request in the simulator, the best {min(NUM_SHOWN, len(found))} of {len(found)} trials")
+    print_grid(trials_table(found[:NUM_SHOWN]))
+    print_text(f"next: drlctl train {source}{as_options(best)} --algo {training.algo} --seeds 5 --seed {training.seed + 1}")
+
+
+def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, *, as_json: bool) -> None:
+    """Train with each seed, and print the costs.  `source` is the scenario with its settings, for the next command."""
+    from drlctl.agents.learned.hardware import hardware_of
+    from drlctl.console.output import ProgressLine, note, print_json
+    from drlctl.envs.simulation.supported import not_trained_on
+    from drlctl.workflows.training.policy_training import train_seeds
+
+    with ProgressLine() as progress:
+        results = train_seeds(training, range(training.seed, training.seed + num_seeds), out, ray, progress)
     if as_json:
         shown = [
             {
@@ -109,16 +176,17 @@ def command(
                 "scores": one.scores,
                 "is_rule": one.is_rule,
                 "seconds": one.seconds,
-                "not_modelled": not_trained_on(chosen),
+                "not_modelled": not_trained_on(training.scenario),
             }
             for one in results
         ]
-        print_json(shown[0] if seeds == 1 else shown)
+        print_json(shown[0] if num_seeds == 1 else shown)
+    elif training.profile.of_running_nodes:
+        for line in hardware_of(training.scenario, training.profile).describe():
+            note(f"trained for {line}")
+        _print_results(f"evaluate {source} --address DEVICE", results)
     else:
-        if fitting.of_running_nodes:
-            for line in hardware_of(chosen, fitting).describe():
-                note(f"trained for {line}")
-        _print_results(f"evaluate {scenario} --address DEVICE" if fitting.of_running_nodes else f"up {scenario}", results)
+        _print_results(f"up {source}", results)
 
 
 def _print_results(next_command: str, results: list[Trained]) -> None:

@@ -17,6 +17,7 @@ from drlctl.commands.options import (
     OwnPolicyOption,
     ProfileOption,
     ScenarioArgument,
+    SetOption,
     StateOption,
 )
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 def command(
     scenario: ScenarioArgument = "congested",
+    settings: SetOption = None,
     model: ModelOption = "",
     bundle: BundleOption = None,
     controller: Annotated[
@@ -63,7 +65,7 @@ def command(
     from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
-    chosen, path, logs = load_scenario(scenario), state_path(state), (logs or log_dir()).absolute()
+    chosen, path, logs = load_scenario(scenario, settings=settings), state_path(state), (logs or log_dir()).absolute()
     check_unpublished(path)
     trained = load_bundle(bundle) if bundle is not None else None
     if trained is not None:

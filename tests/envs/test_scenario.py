@@ -203,3 +203,36 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
     path.write_text('extends = "congestd"\nname = "patient"\n')
     with pytest.raises(InvalidConfig, match="did you mean 'congested'"):
         load_scenario(path)
+
+
+@pytest.mark.parametrize("name", shipped_scenarios())
+def test_a_setting_changes_only_its_key(name: str) -> None:
+    """All other keys keep their values, and the last setting of a key counts."""
+    scenario = load_scenario(name)
+    changed = load_scenario(name, settings=["workload.deadline_s=7", "description=plain text", "workload.deadline_s=9"])
+    workload = msgspec.structs.replace(scenario.workload, deadline_s=9.0)
+    assert changed == msgspec.structs.replace(scenario, workload=workload, description="plain text")
+
+
+def test_settings_take_tables_and_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A table is merged into the scenario's, and a path is relative to the current folder."""
+    monkeypatch.chdir(tmp_path)
+    scenario = load_scenario("calm", settings=["topology.uplink={delay_s=0.5}", "fit.air={}", "profile=mine.json"])
+    assert (scenario.topology.uplink.delay_s, scenario.topology.uplink.jitter_s) == (0.5, 0.002)
+    assert scenario.fit.air is not None
+    assert scenario.profile == str(tmp_path / "mine.json")
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("workload.rate_per_sec=3", "did you mean 'rate_per_s'"),
+        ("workload.rate_per_s=inf", "Expected `float`"),
+        ("name.first=x", "Expected `str`"),
+        ("workload", "has the form KEY=VALUE"),
+    ],
+)
+def test_a_wrong_setting_is_refused(setting: str, message: str) -> None:
+    """The error says what is expected."""
+    with pytest.raises(InvalidConfig, match=message):
+        load_scenario("calm", settings=[setting])

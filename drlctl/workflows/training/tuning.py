@@ -1,4 +1,4 @@
-"""`drlctl tune` as a function: search settings of a learning algorithm with Optuna."""
+"""`drlctl train --trials` as a function: search settings of a learning algorithm with Optuna."""
 
 from __future__ import annotations
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
-from drlctl.agents.training.configs import DQNConfig, NetworkConfig, PPOConfig, config_of
+from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
+from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.progress import silent
 from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, seeds_table, train_seeds
@@ -37,19 +38,24 @@ def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.Monk
     assert Path(results[0].bundle).exists()
 
 
+def _config(algo: Algorithm, *changes: str) -> PPOConfig | DQNConfig:
+    scenario = load_scenario("calm", settings=[f"training.settings.{change}" for change in changes])
+    return config_of(algo, scenario.training.settings)
+
+
 def test_settings_are_checked() -> None:
     """Each change is for a setting that exists, with a value in its range."""
-    changed = config_of("ppo", ["learning_rate=1e-4", "network.hidden_size=16", "network.activation=relu"])
+    changed = _config("ppo", "learning_rate=1e-4", "network.hidden_size=16", "network.activation=relu")
     assert changed == PPOConfig(learning_rate=1e-4, network=NetworkConfig(hidden_size=16, activation="relu"))
-    assert config_of("dqn", []) == DQNConfig()
+    assert _config("dqn") == DQNConfig()
     for change, message in {
         "learning_rat=1": "did you mean 'learning_rate'",
         "gamma=1.5": "< 1.0",
         "n_steps=many": "Expected `int`",
-        "gamma": "has the form name=value",
+        "gamma": "has the form KEY=VALUE",
     }.items():
         with pytest.raises(InvalidConfig, match=message):
-            config_of("ppo", [change])
+            _config("ppo", change)
 
 
 @pytest.mark.filterwarnings("default")
