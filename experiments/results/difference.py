@@ -1,4 +1,4 @@
-"""The difference in cost between two policies on the same requests."""
+"""The difference between an arm and a reference on the same requests."""
 
 from __future__ import annotations
 
@@ -6,26 +6,29 @@ from typing import Literal
 
 import msgspec
 
-from drlctl.experiments.results.stats import Estimate, paired_difference, paired_saving
+from drlctl.experiments.results.columns import Results, paired
+from drlctl.experiments.results.stats import Estimate, mean_interval, saving_interval
 
 USELESS = 100
 """An interval of costs whose limits differ by more than this factor says nothing."""
 TOO_FEW = "too few seeds"
+ALMOST_0 = 1e-12
+"""Least ratio of two costs.  The lower limit of a very long interval may be rounded to 0."""
 
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True):
-    """The cost of a policy minus that of another one, with 95 % intervals."""
+    """The mean of an arm minus that of the reference, with 95 % intervals."""
 
     absolute: Estimate
     """Per request."""
     relative: Estimate | None
-    """As a share of the other policy's cost; None if a mean cost is not above 0, as the value of a training job can make it.
+    """As a share of the reference's mean; None if a mean is not above 0, as the value of a training job can make it.
 
     Expensive episodes are expensive for both policies, so this interval is shorter, and decides which policy is cheaper."""
 
     @property
     def verdict(self) -> Literal["cheaper", "dearer", "unclear"]:
-        """Whether the policy is cheaper than the other one; unclear if the interval contains 0."""
+        """Whether the policy is cheaper than the reference; unclear if the interval contains 0."""
         return "cheaper" if self._shown.high < 0 else "dearer" if self._shown.low > 0 else "unclear"
 
     @property
@@ -46,6 +49,14 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.text} ({self.interval if self.interval == TOO_FEW else f'95 % interval {self.interval}'})"
 
     @property
+    def saving(self) -> Estimate | None:
+        """The share of the arm's cost that the reference saves; None without a relative difference."""
+        if self.relative is None:
+            return None
+        mean, low, high = (1 - 1 / max(1 + share, ALMOST_0) for share in msgspec.structs.astuple(self.relative))
+        return Estimate(mean=mean, low=low, high=high)
+
+    @property
     def _shown(self) -> Estimate:
         return self.relative or self.absolute
 
@@ -53,7 +64,17 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
         return f"{value:+.3f}" if self.relative is None else f"{value:+.1%}"
 
 
-def cost_difference(costs: dict[tuple[int, int], float], others: dict[tuple[int, int], float]) -> Difference | None:
-    """The difference over the common requests, given (seed, request_id) -> cost; None if there are none."""
-    absolute, saving = paired_difference(costs, others), paired_saving(costs, others)
-    return Difference(absolute=absolute, relative=-saving if saving is not None else None) if absolute is not None else None
+def difference(arm: Results, reference: Results, column: str = "cost") -> Difference | None:
+    """The difference in a column over the requests for which both arms know it; None if there are none.
+
+    Pairing shortens the interval, because both arms have the same arrivals, inputs and links.
+    """
+    arm, reference = paired(arm, reference, column)
+    if not len(arm.known(column)):
+        return None
+    own = arm.by_episode(column)
+    other = reference.by_episode(column)
+    trainings = [arm.by_training(column), reference.by_training(column)]
+    saving = saving_interval(own, other, trainings)
+    absolute = mean_interval([left - right for left, right in zip(own, other, strict=True)], trainings)
+    return Difference(absolute=absolute, relative=-saving if saving is not None else None)

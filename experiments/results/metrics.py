@@ -1,26 +1,25 @@
 """The table of metrics: name, unit, definition and direction of every figure for a group of requests.
 
-The summaries, tables, reports and conclusions of `drlctl evaluate`, `report`, `demo` and `techniques` read `METRICS`.  To add a metric,
-add a row there and a field of the same name to `Figures`.
+The summaries, tables, reports and conclusions of live and simulated comparisons read `METRICS`.  To add a metric, add a row there and a
+field of the same name to `Figures`.  A new value of each request also needs an entry of `COLUMNS` (experiments/results/columns.py).
 
 Signs, in everything that is printed or drawn:
 
-- A difference is the new value minus the reference: -34%, +0.5 points.  The learned policy is new and a heuristic the reference; a
-  technique that is on is new and the same technique off the reference.
+- A difference is the row against the reference: -34%, +0.5 points.  For a technique, the reference is the same technique off.
 - A saving is a positive number with the word "saves", in a sentence.  Where nothing is saved, the sentence has another word.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, get_args
 
 import msgspec
 import numpy as np
 
-from drlctl.envs.objective import used_memory_bytes
-from drlctl.experiments.results.records import Record
+from drlctl.experiments.results.columns import Results
 
 Place = Literal["terminal", "report", "conclusions", "techniques"]
 """Where a metric is shown: the table that `evaluate` prints, the one in report.html, the conclusions, the table of `techniques`."""
@@ -44,18 +43,22 @@ class Unit(msgspec.Struct, frozen=True, kw_only=True):
         return f"{amount:.{decimals}f}{'%' if self.symbol == '%' else ''}"
 
 
-COUNT, COST, LEAKAGE = Unit(), Unit(decimals=3), Unit(decimals=2)
+COUNT = Unit()
+COST = Unit(decimals=3)
+LEAKAGE = Unit(decimals=2)
 PERCENT = Unit(symbol="%", per_si=100, decimals=1)
-MS, US = Unit(symbol="ms", per_si=1e3, decimals=1, whole_from=10), Unit(symbol="us", per_si=1e6)
+MS = Unit(symbol="ms", per_si=1e3, decimals=1, whole_from=10)
+US = Unit(symbol="us", per_si=1e6)
 MJ = Unit(symbol="mJ", per_si=1e3, decimals=1, whole_from=10)
-KB, MB = Unit(symbol="kB", per_si=1e-3, decimals=2, whole_from=10), Unit(symbol="MB", per_si=1e-6)
+KB = Unit(symbol="kB", per_si=1e-3, decimals=2, whole_from=10)
+MB = Unit(symbol="MB", per_si=1e-6)
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """The metrics of a group of requests, in SI units; `METRICS` defines them.  None: not known."""
 
     requests: int
-    failed: int
+    failed: int | None
     cost_mean: float
     latency_p50_s: float
     latency_p95_s: float
@@ -64,12 +67,12 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     energy_joules_mean: float
     uplink_bytes_mean: float
     wan_bytes_mean: float
-    downlink_bytes_mean: float
+    downlink_bytes_mean: float | None
     leakage_mean: float
     decision_p50_s: float | None
     thinking_p50_s: float | None
-    fallbacks: int
-    handed_over_fraction: float
+    fallbacks: int | None
+    handed_over_fraction: float | None
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,8 +85,8 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     """What sentences call it."""
     unit: Unit = COUNT
-    compute: Callable[[Sequence[Record]], float | None]
-    """Its value over at least one record."""
+    compute: Callable[[Results], float | None]
+    """Its value over at least one request; None if that is not known."""
     better: Literal["less", "more", "neither"] = "less"
     meaning: str = ""
     """For the legend, if the title does not say it all."""
@@ -106,66 +109,42 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
         return self.unit.write(value) + (f" {self.unit.symbol}" if self.unit.symbol not in ("", "%") else "")
 
 
-def waited_s(record: Record) -> float:
-    """Latency, s.  A request without an answer counts with at least its deadline, so that an early refusal is not fast."""
-    return max(record.latency_s, record.deadline_s) if record.failed else record.latency_s
-
-
-def is_right(record: Record) -> bool:
-    """Whether there was an answer and it was right."""
-    return record.correct is True and not record.failed
-
-
-def simulator_error_percent(record: Record) -> float | None:
-    """Latency of the same decision in the simulator minus the live one, in percent of it; None unless both were answered."""
-    if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
-        return None
-    return 100 * (record.simulated_latency_s / record.latency_s - 1)
-
-
-def accuracy(records: Sequence[Record]) -> float | None:
+def accuracy(results: Results) -> float | None:
     """Right answers per request; a request without an answer counts as wrong.  None if the answers have no labels."""
-    answered = [record for record in records if not record.failed]
-    if answered and all(record.correct is None for record in answered):
-        return None
-    return _mean(is_right)(records)
+    num_requests = len(results.known("cost"))
+    right = results.known("right")
+    has_labels = len(right) == num_requests or len(right) > results.known("failed").sum()
+    return float(right.sum() / num_requests) if has_labels else None
 
 
-def _count(holds: Callable[[Record], bool]) -> Callable[[Sequence[Record]], int]:
-    return lambda records: sum(holds(record) for record in records)
+def _over(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
+    """A figure of the known values of a column; None if there are none."""
+    return lambda results: kind(reduce(values)) if len(values := results.known(column)) else None
 
 
-def _mean(value: Callable[[Record], float]) -> Callable[[Sequence[Record]], float]:
-    return lambda records: float(np.mean([value(record) for record in records]))
+def _mean(column: str) -> Callable[[Results], float | None]:
+    return _over(column, np.mean)
 
 
-def _percentile(value: Callable[[Record], float | None], percent: float) -> Callable[[Sequence[Record]], float | None]:
-    """Over the records whose value is known; None if there are none."""
-
-    def compute(records: Sequence[Record]) -> float | None:
-        known = [found for record in records if (found := value(record)) is not None]
-        return float(np.percentile(known, percent)) if known else None
-
-    return compute
+def _count(column: str) -> Callable[[Results], float | None]:
+    return _over(column, np.sum, int)
 
 
 METRICS: tuple[Metric, ...] = (
-    Metric(key="requests", name="requests", compute=len, better="neither", shown_in=()),
+    Metric(key="requests", name="requests", compute=lambda results: len(results.known("cost")), better="neither", shown_in=()),
+    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean("cost"), shown_in=("terminal", "report")),
     Metric(
-        key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean(lambda record: record.cost), shown_in=("terminal", "report")
-    ),
-    Metric(
-        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_percentile(waited_s, 50),
+        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_over("latency_s", np.median),
         meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",
     ),
-    Metric(key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_percentile(waited_s, 95)),
+    Metric(key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_over("latency_s", partial(np.percentile, q=95))),
     Metric(
-        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_mean(lambda record: record.missed),
+        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_mean("miss"),
         meaning="requests without an answer by their deadline: the failed ones, and those whose answer reached the client late",
         shown_in=("terminal", "report", "conclusions"),
     ),
     Metric(
-        key="failed", column="failed", name="failed requests", compute=_count(lambda record: record.failed),
+        key="failed", column="failed", name="failed requests", compute=_count("failed"),
         meaning="requests that never got an answer", shown_in=("terminal", "report", "techniques"),
     ),
     Metric(
@@ -173,63 +152,59 @@ METRICS: tuple[Metric, ...] = (
         meaning="right answers per request; a request without an answer counts as wrong",
     ),
     Metric(
-        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_mean(lambda record: record.energy_joules),
+        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_mean("energy_joules"),
         meaning="of the device per request, MODELLED",
     ),
     Metric(
-        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_mean(lambda record: record.link_bytes[0]),
+        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_mean("uplink_bytes"),
         meaning="sent up per request, headers included",
     ),
+    Metric(key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_mean("wan_bytes"), shown_in=("techniques",)),
     Metric(
-        key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_mean(lambda record: record.link_bytes[1]),
-        shown_in=("techniques",),
-    ),
-    Metric(
-        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_mean(lambda record: record.down_bytes[0]),
+        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_mean("downlink_bytes"),
         meaning="sent down to the device per request", shown_in=(),
     ),
     Metric(
-        key="memory_used_bytes", column="memory", name="memory", unit=MB, shown_in=("techniques",),
-        compute=lambda records: max(used_memory_bytes(record.memory_bytes, record.breakdown) for record in records),
-        meaning="peak resident sets of the tiers that computed, summed; the largest of all requests",
+        key="memory_used_bytes", column="memory", name="memory", unit=MB, compute=_over("memory_bytes", np.max, int),
+        meaning="peak resident sets of the tiers that computed, summed; the largest of all requests", shown_in=("techniques",),
     ),
     Metric(
-        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_mean(lambda record: record.leakage),
+        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_mean("leakage"),
         meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
         shown_in=("report", "techniques"),
     ),
     Metric(
-        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_mean(lambda record: record.reused != "no"),
+        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_mean("reused"),
         better="neither", meaning="requests answered from a cache or by the frame filter", shown_in=("techniques",),
     ),
     Metric(
-        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_percentile(lambda record: record.decision_s, 50),
+        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_over("decision_s", np.median),
         meaning="median time until the decision was there, as the device saw it", shown_in=("terminal", "report"),
     ),
     Metric(
-        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_percentile(lambda record: record.thinking_s, 50),
+        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_over("thinking_s", np.median),
         meaning="median time that the policy alone takes", shown_in=(),
     ),
     Metric(
-        key="fallbacks", column="fallbacks", name="fallbacks", compute=_count(lambda record: record.decided_by == "fallback"),
+        key="fallbacks", column="fallbacks", name="fallbacks", compute=_count("fallback"),
         better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
         shown_in=("terminal", "report"),
     ),
     Metric(
-        key="handed_over_fraction", name="handed over", unit=PERCENT, compute=_mean(lambda record: record.handed_over), better="neither",
+        key="handed_over_fraction", name="handed over", unit=PERCENT, compute=_mean("handed_over"), better="neither",
         meaning="requests that an edge handed to a neighbouring edge", shown_in=(),
     ),
     Metric(
         key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),
-        compute=_percentile(lambda record: abs(error) if (error := simulator_error_percent(record)) is not None else None, 50),
+        compute=_over("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
         meaning="median error of the simulated latency for the same decisions", shown_in=("techniques",),
     ),
 )  # fmt: skip
 
 
-def measure(records: Sequence[Record], kind: type[Figures]) -> dict[str, Any]:
-    """Those metrics of at least one record that `kind` has fields for, by field."""
-    return {metric.key: metric.compute(records) for metric in METRICS if metric.key in kind.__struct_fields__}
+def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:
+    """Those metrics of at least one request that `kind` has fields for, by field."""
+    return {metric.key: metric.compute(results) for metric in METRICS if metric.key in kind.__struct_fields__}
 
 
 def metrics_in(place: Place) -> list[Metric]:

@@ -93,29 +93,6 @@ def saving_interval(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], t
     return Estimate(mean=1 - ratio, low=1 - ratio * factor, high=1 - ratio / factor)
 
 
-def paired_series(left: dict[tuple[int, int], float], right: dict[tuple[int, int], float]) -> list[np.ndarray]:
-    """The values for the (seed, request_id) that both sides have: one array [R_s, 2] per seed, in request order.
-
-    Pairing shortens the interval of a difference, because both policies have the same arrivals, pictures and links.
-    """
-    by_seed: dict[int, list[tuple[float, float]]] = {}
-    for key in sorted(left.keys() & right.keys()):
-        by_seed.setdefault(key[0], []).append((left[key], right[key]))
-    return [np.array(values) for values in by_seed.values()]
-
-
-def paired_difference(left: dict[tuple[int, int], float], right: dict[tuple[int, int], float]) -> Estimate | None:
-    """Mean of left - right over the common requests, with its 95 % interval; None if there are none."""
-    series = [pairs[:, 0] - pairs[:, 1] for pairs in paired_series(left, right)]
-    return mean_interval(series) if series else None
-
-
-def paired_saving(costs: dict[tuple[int, int], float], dearer: dict[tuple[int, int], float]) -> Estimate | None:
-    """`saving_interval` over the common requests; None if there are none."""
-    series = paired_series(costs, dearer)
-    return saving_interval([pairs[:, 0] for pairs in series], [pairs[:, 1] for pairs in series])
-
-
 def rank_correlation(left: Sequence[float], right: Sequence[float]) -> tuple[float, float] | None:
     """Spearman's coefficient and Kendall's tau-b, in [-1, 1]; None if all values of a side are equal."""
     if min(len(set(left)), len(set(right))) < 2:

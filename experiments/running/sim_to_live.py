@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.metrics import simulator_error_percent
+from drlctl.experiments.results.columns import by_arm, paired
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.stats import rank_correlation
 from drlctl.experiments.running.rollout import Episode
@@ -73,12 +73,15 @@ def computed_as_decided(outcome: Outcome) -> bool:
 
 def sim_to_live(live: Sequence[Record], simulated: Sequence[Record]) -> SimToLive:
     """Compare live records, which include replays, with the records of the same policies in the simulator."""
-    errors = {policy: _latency_errors(records) for policy, records in by_policy(live).items()}
+    arms = by_arm(live)
+    errors = {name: arm.known("simulator_error_percent") for name, arm in arms.items()}
     everything = np.concatenate([*errors.values(), np.empty(0)])
     replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
-    live_cost, simulated_cost = _paired_costs(live, simulated)
+    pairs = {name: paired(arms[name], arm) for name, arm in by_arm(simulated).items() if name in arms}
+    live_cost = {name: cost for name, (arm, _) in pairs.items() if (cost := arm.mean("cost")) is not None}
+    simulated_cost = {name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None}
     names = list(live_cost)
-    spearman, kendall = rank_correlation([live_cost[name] for name in names], [simulated_cost[name] for name in names]) or (None, None)
+    spearman, kendall = rank_correlation([*live_cost.values()], [*simulated_cost.values()]) or (None, None)
     return SimToLive(
         latency_median_abs_pct_error=_median(np.abs(everything)),
         latency_median_pct_error=_median(everything),
@@ -92,32 +95,6 @@ def sim_to_live(live: Sequence[Record], simulated: Sequence[Record]) -> SimToLiv
         rank_kendall=kendall,
         same_winner=min(names, key=live_cost.__getitem__) == min(names, key=simulated_cost.__getitem__) if names else None,
     )
-
-
-def by_policy(records: Sequence[Record]) -> dict[str, list[Record]]:
-    """Records grouped by policy, policies in the order they first appear."""
-    groups: dict[str, list[Record]] = {}
-    for record in records:
-        groups.setdefault(record.policy, []).append(record)
-    return groups
-
-
-def _latency_errors(records: Sequence[Record]) -> np.ndarray:
-    """Simulated minus live latency in percent of live, float64 [requests answered by both]."""
-    return np.array([error for record in records if (error := simulator_error_percent(record)) is not None], dtype=np.float64)
-
-
-def _paired_costs(live: Sequence[Record], simulated: Sequence[Record]) -> tuple[dict[str, float], dict[str, float]]:
-    """Mean cost per policy, live and simulated, over the requests that both have."""
-    live_cost: dict[str, float] = {}
-    simulated_cost: dict[str, float] = {}
-    groups = by_policy(simulated)
-    for policy, records in by_policy(live).items():
-        there = {record.key: record.cost for record in groups.get(policy, ())}
-        shared = [(record.cost, there[record.key]) for record in records if record.key in there]
-        if shared:
-            live_cost[policy], simulated_cost[policy] = (float(mean) for mean in np.mean(shared, axis=0))
-    return live_cost, simulated_cost
 
 
 def _median(values: np.ndarray) -> float | None:

@@ -8,8 +8,7 @@ import msgspec
 import numpy as np
 
 from drlctl.experiments.results.metrics import COST, PERCENT
-from drlctl.experiments.results.records import Record
-from drlctl.experiments.running.sim_to_live import by_policy
+from drlctl.experiments.results.records import Record, by_policy
 
 NUM_LEADERS = 3
 """Policies named in the line of a later round, besides the learned one."""

@@ -11,14 +11,15 @@ import numpy as np
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import not_modelled
-from drlctl.experiments.results.difference import cost_difference
+from drlctl.experiments.results.columns import results_of
+from drlctl.experiments.results.difference import difference as difference_of
 from drlctl.experiments.results.metrics import measure
-from drlctl.experiments.results.records import Record
+from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.placement import choice
-from drlctl.experiments.running.sim_to_live import by_policy, sim_to_live
+from drlctl.experiments.running.sim_to_live import sim_to_live
 from drlctl.experiments.studies.policies.job_summary import job_summary
 from drlctl.experiments.studies.policies.load import compare_by_load
 from drlctl.experiments.studies.policies.summary import Comparison, DecisionShare, PolicySummary, Summary
@@ -93,7 +94,9 @@ def summarise(
         reference=reference,
         policies=dict(sorted(policies.items(), key=lambda item: item[1].cost_mean)),
         comparison=comparison,
-        by_load=compare_by_load(groups[comparison.learned], groups[comparison.best_heuristic]) if comparison and not has_job else (),
+        by_load=compare_by_load(results_of(groups[comparison.learned]), results_of(groups[comparison.best_heuristic]))
+        if comparison and not has_job
+        else (),
         sim_to_live=sim_to_live(records, simulated) if simulated or _has_replays(records) else None,
         failures=tuple(failures),
     )
@@ -121,7 +124,7 @@ def _policy(records: Sequence[Record], learned: Sequence[Record], reference: Seq
     cost = mean_interval(_by_seed(records))
     parts = [latency_parts(record.breakdown) for record in records if not record.failed]
     return PolicySummary(
-        **measure(records, PolicySummary),
+        **measure(results_of(records), PolicySummary),
         cost_ci95=(cost.low, cost.high),
         memory_bytes={tier: max(record.memory_bytes[index] for record in records) for index, tier in enumerate(TIERS)},
         host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
@@ -134,9 +137,9 @@ def _policy(records: Sequence[Record], learned: Sequence[Record], reference: Seq
         cost_by_seed={str(seed): float(np.mean(costs)) for seed, costs in _costs_by_seed(records).items()},
         latency_parts_s=dict(zip(LATENCY_PARTS, np.mean(parts, axis=0).tolist(), strict=True)) if parts else {},
         decisions=_decision_shares(records),
-        of_learned=cost_difference(_costs(learned), _costs(records)),
+        of_learned=difference_of(results_of(learned), results_of(records)) if learned else None,
         job=job_summary(records, learned),
-        to_reference=cost_difference(_costs(records), _costs(reference)),
+        to_reference=difference_of(results_of(records), results_of(reference)) if reference else None,
     )
 
 
@@ -182,10 +185,6 @@ def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
 
 def _without_tau(decision: Decision | None) -> Decision | None:
     return msgspec.structs.replace(decision, tau=None) if decision is not None and decision.tau is not None else decision
-
-
-def _costs(records: Sequence[Record]) -> dict[tuple[int, int], float]:
-    return {record.key: record.cost for record in records}
 
 
 def _by_seed(records: Sequence[Record]) -> list[np.ndarray]:

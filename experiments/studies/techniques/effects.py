@@ -7,16 +7,17 @@ for both.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.metrics import Figures, accuracy, is_right, measure, waited_s
+from drlctl.experiments.results.columns import Results, by_arm, paired
+from drlctl.experiments.results.difference import difference
+from drlctl.experiments.results.metrics import Figures, accuracy, measure
 from drlctl.experiments.results.records import Record
-from drlctl.experiments.results.stats import Estimate, mean_interval, paired_difference, paired_saving, paired_series
+from drlctl.experiments.results.stats import Estimate, mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.running.sim_to_live import by_policy
 from drlctl.experiments.studies.techniques.trials import Technique
 from drlctl.runtime.errors import InvalidInput
 
@@ -60,25 +61,25 @@ def effects(techniques: Sequence[Technique], records: Sequence[Record], failures
 
     Raises InvalidInput if a technique has no common requests.
     """
-    by_name = by_policy(records)
+    by_name = by_arm(records)
     return tuple(_effect(technique, by_name, failures) for technique in techniques)
 
 
-def setting_of(label: str, records: Sequence[Record]) -> Setting:
-    """The metrics of one setting's records, at least one."""
-    return Setting(decision=label, **measure(records, Setting))
+def setting_of(label: str, results: Results) -> Setting:
+    """The metrics of one setting."""
+    return Setting(decision=label, **measure(results, Setting))
 
 
-def change_of(off: Sequence[Record], on: Sequence[Record]) -> Change:
-    """The change from off to on over the common requests.  Raises InvalidInput if there are none."""
-    labelled = accuracy(off) is not None and accuracy(on) is not None
-    saved = paired_saving(_values(on, _joules), _values(off, _joules))
-    sent = [np.mean([sum(record.link_bytes) for record in records]) for records in (off, on)]
+def change_of(off: Results, on: Results) -> Change:
+    """The change from off to on, which have the same requests."""
+    right = difference(on, off, "right") if accuracy(off) is not None and accuracy(on) is not None else None
+    energy = difference(on, off, "energy_joules")
+    sent_off, sent_on = (arm.known("uplink_bytes").sum() + arm.known("wan_bytes").sum() for arm in (off, on))
     return Change(
-        latency=_latency_change(_values(off, waited_s), _values(on, waited_s)),
-        accuracy=paired_difference(_values(on, is_right), _values(off, is_right)) if labelled else None,
-        energy=-saved if saved is not None else None,
-        link_bytes=float(sent[1] / sent[0] - 1) if sent[0] > 0 else None,
+        latency=_latency_change(off, on),
+        accuracy=right.absolute if right is not None else None,
+        energy=energy.relative if energy is not None else None,
+        link_bytes=float(sent_on / sent_off - 1) if sent_off > 0 else None,
     )
 
 
@@ -88,14 +89,13 @@ def lost_notice(effects: Sequence[Effect]) -> list[str]:
     return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"] if lost else []
 
 
-def _effect(technique: Technique, by_name: Mapping[str, Sequence[Record]], failures: Sequence[EpisodeFailure]) -> Effect:
-    off, on = (by_name.get(name, ()) for name in technique.policy_names)
+def _effect(technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]) -> Effect:
+    arms = [by_name[name] for name in technique.policy_names if name in by_name]
     lost = tuple(failure for failure in failures if failure.policy in technique.policy_names)
-    shared = {record.key for record in off} & {record.key for record in on}
-    if not shared:
-        reasons = "; ".join(sorted({failure.error for failure in lost})) or "no episode was by_name"
+    if len(arms) < 2 or {*arms[0].seeds}.isdisjoint(arms[1].seeds):
+        reasons = "; ".join(sorted({failure.error for failure in lost})) or "no episode was run"
         raise InvalidInput(f"{technique.name} has no block that succeeded both off and on: {reasons}")
-    off, on = ([record for record in records if record.key in shared] for records in (off, on))
+    off, on = paired(arms[0], arms[1])
     return Effect(
         technique=technique.name,
         what=technique.what,
@@ -106,15 +106,7 @@ def _effect(technique: Technique, by_name: Mapping[str, Sequence[Record]], failu
     )
 
 
-def _latency_change(off: dict[tuple[int, int], float], on: dict[tuple[int, int], float]) -> Estimate:
-    logs = [np.log(pairs[:, 1] / pairs[:, 0]) for pairs in paired_series(off, on)]
-    found = mean_interval(logs)
+def _latency_change(off: Results, on: Results) -> Estimate:
+    pairs = zip(off.by_episode("latency_s"), on.by_episode("latency_s"), strict=True)
+    found = mean_interval([np.log(on_s / off_s) for off_s, on_s in pairs])
     return Estimate(mean=math.expm1(found.mean), low=math.expm1(found.low), high=math.expm1(found.high))
-
-
-def _values(records: Sequence[Record], value: Callable[[Record], float]) -> dict[tuple[int, int], float]:
-    return {record.key: float(value(record)) for record in records}
-
-
-def _joules(record: Record) -> float:
-    return record.energy_joules

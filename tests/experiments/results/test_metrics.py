@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.experiments.results.metrics import METRICS, Figures, Unit, accuracy, metrics_in, saving_text, waited_s
+from drlctl.experiments.results.columns import results_of
+from drlctl.experiments.results.metrics import METRICS, Figures, Unit, accuracy, metrics_in, saving_text
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.summary import PolicySummary
@@ -58,8 +59,10 @@ def test_accuracy_has_one_meaning() -> None:
     """Accuracy is the share of correct answers among all requests, in all commands."""
     every = [make_record(request_id=index) for index in range(10)]
     half = [make_record(request_id=index, status="deadline", correct=None) if index % 2 else every[index] for index in range(10)]
-    assert summary_of(half).policies["edge-only"].accuracy == setting_of("x", half).accuracy == accuracy(half) == 0.5
-    change = change_of(half, every).accuracy
+    assert (
+        summary_of(half).policies["edge-only"].accuracy == setting_of("x", results_of(half)).accuracy == accuracy(results_of(half)) == 0.5
+    )
+    change = change_of(results_of(half), results_of(every)).accuracy
     assert change is not None
     assert change.mean == 0.5
 
@@ -67,15 +70,8 @@ def test_accuracy_has_one_meaning() -> None:
 def test_accuracy_needs_labels_of_the_answers() -> None:
     """Without labels there is no accuracy, and without answers it is 0."""
     unlabelled, failed = make_record(correct=None), make_record(request_id=1, status="overload", correct=None)
-    assert accuracy([unlabelled, failed]) is None
-    assert accuracy([failed]) == 0.0
-
-
-def test_a_quick_refusal_is_not_fast() -> None:
-    """A refused request counts with its deadline, or with its latency if that is longer."""
-    assert waited_s(make_record(status="overload", latency_s=0.001, deadline_s=0.3)) == 0.3
-    assert waited_s(make_record(status="deadline", latency_s=0.32, deadline_s=0.3)) == 0.32
-    assert waited_s(make_record(latency_s=0.001, deadline_s=0.3)) == 0.001
+    assert accuracy(results_of([unlabelled, failed])) is None
+    assert accuracy(results_of([failed])) == 0.0
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0.0, "0"), (0.0063, "6.3"), (0.0512, "51"), (1.3, "1300"), (-0.0063, "-6.3")])

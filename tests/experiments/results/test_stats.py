@@ -13,9 +13,6 @@ from drlctl.envs.make import resolve
 from drlctl.experiments.results.stats import (
     Estimate,
     mean_interval,
-    paired_difference,
-    paired_saving,
-    paired_series,
     rank_correlation,
     saving_interval,
     seeds_interval,
@@ -141,23 +138,6 @@ def test_one_seed_says_little(series: list[float]) -> None:
     saving = saving_interval([np.array(series)], [np.ones(len(series))])
     assert saving is not None
     assert saving.low < 0 < saving.high
-
-
-def test_pairing_keeps_shared_requests_in_order() -> None:
-    """Values are paired by seed and request, without those that only one side has."""
-    left = {(1, 0): 5.0, (1, 1): 7.0, (2, 3): 1.0, (2, 4): 9.0}
-    right = {(2, 3): 4.0, (1, 1): 1.0, (1, 0): 2.0, (3, 0): 0.0}
-    assert [values.tolist() for values in paired_series(left, right)] == [[[5.0, 2.0], [7.0, 1.0]], [[1.0, 4.0]]]
-    assert paired_difference({(1, 0): 5.0}, {(2, 0): 1.0}) is None
-    assert paired_saving({(1, 0): 5.0}, {(2, 0): 1.0}) is None
-
-
-def test_pairing_shortens_the_interval() -> None:
-    """Variation that both policies share does not widen the interval of their difference."""
-    right = {(seed, index): float(value) for seed in range(3) for index, value in enumerate(np.random.default_rng(seed).random(50))}
-    difference = paired_difference({key: value + 0.1 for key, value in right.items()}, right)
-    assert difference is not None
-    assert (difference.low, difference.mean, difference.high) == pytest.approx((0.1, 0.1, 0.1))
 
 
 def test_a_saving_is_a_share() -> None:

@@ -16,11 +16,10 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.system import Step
 from drlctl.envs.workload import draw_requests
-from drlctl.experiments.results.records import RecordWriter, read_records
+from drlctl.experiments.results.records import RecordWriter, by_policy, read_records
 from drlctl.experiments.running.evaluate import EpisodeProgress, Evaluation, evaluate, for_evaluation, schedule
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
 from drlctl.experiments.running.rollout import EvaluatedPolicy, RemotePolicy
-from drlctl.experiments.running.sim_to_live import by_policy
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.topology import Topology

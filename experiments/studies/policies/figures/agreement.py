@@ -8,8 +8,7 @@ import numpy as np
 
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below, plain_log
-from drlctl.experiments.results.records import Record
-from drlctl.experiments.running.sim_to_live import by_policy
+from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour
 
 BAND = 1.25

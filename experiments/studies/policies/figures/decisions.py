@@ -10,8 +10,8 @@ import numpy as np
 
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
+from drlctl.experiments.results.records import by_policy
 from drlctl.experiments.running.placement import PLACEMENTS
-from drlctl.experiments.running.sim_to_live import by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, emphasise
 from drlctl.experiments.studies.policies.summary import DecisionShare
 

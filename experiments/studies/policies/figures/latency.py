@@ -9,7 +9,7 @@ from matplotlib.patches import Patch
 
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
-from drlctl.experiments.running.sim_to_live import by_policy
+from drlctl.experiments.results.records import by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash, emphasise
 
 _ACTIVITIES = {"computing, sending": "", "waiting": "/////", "other work": "..."}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.envs.scenario import Scenario
+from drlctl.experiments.results.columns import results_of
 from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.results.stats import Estimate
 from drlctl.experiments.studies.techniques.effects import Change, Effect, setting_of
@@ -15,7 +16,7 @@ from tests.experiments.results.test_records import make_record
 def make_effect(name: str, **changes: object) -> Effect:
     estimate = Estimate(mean=-0.2, low=-0.3, high=-0.1)
     change = Change(**{"latency": estimate, "accuracy": estimate, "energy": estimate, "link_bytes": -0.5} | changes)  # type: ignore[arg-type]
-    setting = setting_of("fp32 x2 d7-e7", [make_record()])
+    setting = setting_of("fp32 x2 d7-e7", results_of([make_record()]))
     return Effect(technique=name, what=f"what {name} does", off=setting, on=setting, change=change)
 
 

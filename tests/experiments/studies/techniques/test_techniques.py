@@ -7,6 +7,7 @@ import pytest
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.experiments.results.columns import results_of
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.techniques.effects import change_of, effects, lost_notice, setting_of
 from drlctl.experiments.studies.techniques.table import effect_grid, legend
@@ -72,7 +73,7 @@ def test_figures_by_hand() -> None:
             breakdown=Breakdown(), memory_bytes=(5, 7, 100),
         ),
     ]  # fmt: skip
-    setting = setting_of("x", records)
+    setting = setting_of("x", results_of(records))
     assert (setting.requests, setting.failed) == (3, 1)
     assert setting.latency_p50_s == 0.2
     assert setting.accuracy == pytest.approx(1 / 3)
@@ -150,7 +151,7 @@ def test_changes_by_hand() -> None:
         make_record(request_id=index, latency_s=0.05 if index < 4 else 0.2, correct=index != 0, energy_joules=0.1, link_bytes=(25, 0))
         for index in range(8)
     ]  # fmt: skip
-    change = change_of(off, on)
+    change = change_of(results_of(off), results_of(on))
     assert change.latency.mean == pytest.approx(0.0)
     assert change.latency.low < 0 < change.latency.high
     assert change.accuracy is not None

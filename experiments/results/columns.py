@@ -1,0 +1,150 @@
+"""The results of one arm of a comparison, live or simulated: columns by training seed, episode and request.
+
+An arm is a policy, or one setting of a study.  A comparison is a mapping from the names of its arms to their `Results`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+import numpy as np
+
+from drlctl.envs.objective import TERMS, TRAINING_TERM, used_memory_bytes
+from drlctl.envs.observation_batch import FloatArray
+from drlctl.experiments.results.records import Record, by_policy
+
+
+def _simulator_error_percent(record: Record) -> float | None:
+    """Latency of the same decision in the simulator minus the live one, in percent of it; None unless both were answered."""
+    if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
+        return None
+    return 100 * (record.simulated_latency_s / record.latency_s - 1)
+
+
+def term_column(term: str) -> str:
+    """The name of the column with one term of the cost."""
+    return f"cost.{term}"
+
+
+def _term(term: str) -> Callable[[Record], float | None]:
+    return lambda record: record.cost_terms.get(term)
+
+
+COLUMNS: dict[str, Callable[[Record], float | None]] = {
+    "cost": lambda record: record.cost,
+    "arrival_s": lambda record: record.arrival_s,
+    "latency_s": lambda record: max(record.latency_s, record.deadline_s) if record.failed else record.latency_s,
+    "miss": lambda record: record.missed,
+    "failed": lambda record: record.failed,
+    "right": lambda record: False if record.failed else record.correct,
+    "energy_joules": lambda record: record.energy_joules,
+    "uplink_bytes": lambda record: record.link_bytes[0],
+    "wan_bytes": lambda record: record.link_bytes[1],
+    "downlink_bytes": lambda record: record.down_bytes[0],
+    "memory_bytes": lambda record: used_memory_bytes(record.memory_bytes, record.breakdown),
+    "leakage": lambda record: record.leakage,
+    "reused": lambda record: record.reused != "no",
+    "handed_over": lambda record: record.handed_over,
+    "fallback": lambda record: record.decided_by == "fallback",
+    "decision_s": lambda record: record.decision_s,
+    "thinking_s": lambda record: record.thinking_s,
+    "simulator_error_percent": _simulator_error_percent,
+    **{term_column(term): _term(term) for term in (*TERMS, TRAINING_TERM)},
+}
+"""Column -> its value for a record; None if that is not known.
+
+A request without an answer is not `right`, and its `latency_s` is at least its deadline, so that an early refusal is not fast.
+"""
+
+
+class Results(msgspec.Struct, frozen=True, kw_only=True):
+    """The requests of one arm."""
+
+    seeds: tuple[int, ...]
+    """Of the episodes.  A request of an episode is the same in all arms: it has the same arrival, input and link rates."""
+    columns: dict[str, FloatArray]
+    """Name -> float64 [training seeds, episodes, requests]; NaN where a value is not known.
+
+    `cost` is known for every request that took part.  The other names of `COLUMNS` may be missing, and a study may add its own.
+    """
+
+    @property
+    def num_trainings(self) -> int:
+        """1 unless the arm is a policy that was trained several times."""
+        return len(self.columns["cost"])
+
+    def known(self, name: str) -> FloatArray:
+        """The known values of a column, [N].  Raises KeyError for a name that is neither here nor in `COLUMNS`."""
+        if name not in self.columns and name in COLUMNS:
+            return np.empty(0)
+        return _known(self.columns[name])
+
+    def mean(self, name: str) -> float | None:
+        """The mean of the known values of a column; None if there are none."""
+        values = self.known(name)
+        return float(values.mean()) if len(values) else None
+
+    def by_episode(self, name: str) -> list[FloatArray]:
+        """For each seed, the known values of its requests in order, as means over the training seeds."""
+        return [_known(episode) for episode in self.columns[name].mean(axis=0)]
+
+    def by_training(self, name: str) -> FloatArray:
+        """The mean of a column for each training seed."""
+        return np.array([_known(training).mean() for training in self.columns[name]])
+
+    def where(self, keep: np.ndarray) -> Results:
+        """Only the requests for which `keep`, bool [episodes, requests], is true."""
+        return Results(seeds=self.seeds, columns={name: np.where(keep, values, np.nan) for name, values in self.columns.items()})
+
+
+def results_of(records: Sequence[Record]) -> Results:
+    """All `COLUMNS` of the records of one arm, at least one.  The episodes are in the order of their seeds."""
+    seeds = sorted({record.seed for record in records})
+    episodes = np.searchsorted(seeds, [record.seed for record in records])
+    requests = np.array([record.request_id for record in records])
+    columns: dict[str, FloatArray] = {}
+    for name, value in COLUMNS.items():
+        columns[name] = np.full((1, len(seeds), requests.max() + 1), np.nan)
+        columns[name][0, episodes, requests] = np.array([value(record) for record in records], dtype=np.float64)
+    return Results(seeds=tuple(seeds), columns=columns)
+
+
+def by_arm(records: Iterable[Record]) -> dict[str, Results]:
+    """The results of each policy in the records, in the order in which the policies first appear."""
+    return {name: results_of(group) for name, group in by_policy(records).items()}
+
+
+def join_episodes(parts: Sequence[Results]) -> Results:
+    """The results of one arm on several groups of episodes, in their order."""
+    return Results(seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenated(parts, axis=1))
+
+
+def join_trainings(parts: Sequence[Results]) -> Results:
+    """The results of several trainings of one policy on the same episodes."""
+    return Results(seeds=parts[0].seeds, columns=_concatenated(parts, axis=0))
+
+
+def paired(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:
+    """Both arms with only the requests for which both know a column, which may be none."""
+    seeds = tuple(sorted({*left.seeds} & {*right.seeds}))
+    num_requests = min(arm.columns["cost"].shape[2] for arm in (left, right))
+    left = _selected(left, seeds, num_requests)
+    right = _selected(right, seeds, num_requests)
+    both = ~np.isnan(left.columns[column][0] + right.columns[column][0])
+    return left.where(both), right.where(both)
+
+
+def _selected(results: Results, seeds: tuple[int, ...], num_requests: int) -> Results:
+    place = {seed: index for index, seed in enumerate(results.seeds)}
+    episodes = [place[seed] for seed in seeds]
+    return Results(seeds=seeds, columns={name: values[:, episodes, :num_requests] for name, values in results.columns.items()})
+
+
+def _concatenated(parts: Sequence[Results], axis: int) -> dict[str, FloatArray]:
+    return {name: np.concatenate([part.columns[name] for part in parts], axis=axis) for name in parts[0].columns}
+
+
+def _known(values: FloatArray) -> FloatArray:
+    known: FloatArray = values[~np.isnan(values)]
+    return known
