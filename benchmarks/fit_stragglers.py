@@ -22,8 +22,8 @@ from torch import nn
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, RoundRecord, StragglerSpec, TauSpec
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.role_assignment import assign_roles

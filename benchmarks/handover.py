@@ -22,8 +22,8 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Decision, Failure, Result, Work
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.frames import from_frames

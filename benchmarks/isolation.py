@@ -20,8 +20,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, Result, Work
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.session import Session

@@ -30,8 +30,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest, segment_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision, Result, Work
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session

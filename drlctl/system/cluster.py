@@ -17,8 +17,8 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import TauSpec, Tier
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.models.difficulty import ensure_difficulty
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology

@@ -44,7 +44,8 @@ from drlctl.runtime.messages import (
     request_id_of,
 )
 from drlctl.runtime.models.build import ensure_models
-from drlctl.runtime.node.launch import RunningNodes, launch_nodes, node_name
+from drlctl.runtime.node.config import node_name
+from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec

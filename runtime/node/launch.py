@@ -22,7 +22,7 @@ from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.models.difficulty import ensure_difficulty
-from drlctl.runtime.node.process import NodeConfig
+from drlctl.runtime.node.config import NodeConfig, node_name
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
@@ -264,11 +264,6 @@ def launch_nodes(
         nodes.stop()
         raise
     return nodes
-
-
-def node_name(tier: Tier, index: int) -> str:
-    """The first node of a tier has the tier's name, the next ones `edge-1`, `edge-2` and so on."""
-    return tier if index == 0 else f"{tier}-{index}"
 
 
 def _configs(common: NodeConfig, num_devices: int, controller: str, cost_model: str) -> list[tuple[NodeConfig, str]]:

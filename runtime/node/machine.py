@@ -92,7 +92,8 @@ from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.loading.downloads import Trouble
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.loading.segments import Waiting
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.queue.load_queue import LoadQueue
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler

@@ -28,7 +28,6 @@ from typing import cast
 import msgspec
 import psutil
 
-from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.processor import describe_processor
@@ -37,12 +36,12 @@ from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
-from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport, Tier
-from drlctl.runtime.messages.common import Fraction, NotNegative
+from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
+from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.machine import DeviceMachine, Fallback
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.provision import ModelSources, Provision, provide
+from drlctl.runtime.node.provision import Provision, provide
 from drlctl.runtime.node.roaming_machine import RoamingDevice
 from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
@@ -79,20 +78,20 @@ from drlctl.runtime.protocol.events import (
     UseEdges,
 )
 from drlctl.runtime.protocol.identity import ForOneVersion, HostedModels, Identity
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
-from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.federated.tasks import TrainerTask
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from drlctl.runtime.transport.link_rates import check_rate
 from drlctl.runtime.transport.links import EmulatedLink
-from drlctl.runtime.transport.sockets import Context, Dealer, Descriptor, Endpoint, Monitor, Poller, Router, Waker, check_listen
+from drlctl.runtime.transport.sockets import Context, Dealer, Descriptor, Endpoint, Monitor, Poller, Router, Waker
 
 log = logging.getLogger(__name__)
 
@@ -103,57 +102,6 @@ STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
 SWITCH_INTERVAL_S = 5e-4
 """Longest time for which a Python thread keeps the interpreter while others wait. It is shorter than a stage takes."""
-
-
-class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The configuration of a node process. Emulated slowdowns are relative to the first of its models."""
-
-    name: str
-    tier: Tier
-    listen: str = "tcp://127.0.0.1:*"
-    insecure: bool = False
-    """Allow connections to and from other hosts that are neither encrypted nor authenticated."""
-    keys: FilePath = ""
-    """Folder of a keyring, as `drlctl keys new` makes it. The node then accepts only connections with keys that are allowed there."""
-    upstream: str = ""
-    """Address of the node above; empty for the topmost node."""
-    other_edges: tuple[str, ...] = ()
-    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone."""
-    discover: bool = False
-    """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
-    announce: bool = False
-    """Edge only: announce it on the local network."""
-    neighbours: tuple[str, ...] = ()
-    """Edge only: addresses of the edges to which it may offload work."""
-    controller: str = ""
-    """Device only: address of the controller for clients without an episode."""
-    cost_model: FilePath = ""
-    """Device only, used by `drlctl node`: file with the cost model of the fallback."""
-    max_similarity: Fraction = 1.0
-    """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
-    topology: Topology = Topology()
-    training: TrainingAccess = TrainingAccess()
-    """Permissions of training jobs on this node."""
-    grace_s: NotNegative = 4.0
-    """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
-    exit_with_parent: bool = False
-    """End when standard input is closed, so that no node outlives the process that started it."""
-
-    def __post_init__(self) -> None:
-        check_listen(self.listen, self.insecure, self.keys)
-        if (self.other_edges or self.discover) and self.tier != "device":
-            raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
-        if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
-            raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
-        if self.neighbours and self.tier != "edge":
-            raise InvalidConfig(f"only edges have neighbours; got {', '.join(self.neighbours)} for a {self.tier}")
-        if len(set(self.neighbours)) != len(self.neighbours):
-            raise InvalidConfig(f"expected different addresses for the neighbours, got {', '.join(self.neighbours)}")
-
-    @property
-    def above(self) -> tuple[str, ...]:
-        """All addresses of nodes above, the preferred first."""
-        return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
 
 
 def _trust(config: NodeConfig) -> Callable[[str], bool]:
@@ -659,14 +607,6 @@ def run_node(
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
         node.run()
     return 0
-
-
-def load_node_config(path: Path) -> NodeConfig:
-    """Read a node's JSON configuration. Raises InvalidConfig."""
-    try:
-        return locate_files(msgspec.json.decode(path.read_bytes(), type=NodeConfig), path.parent)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise InvalidConfig(f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}") from exc
 
 
 def main(argv: list[str] | None = None) -> int:

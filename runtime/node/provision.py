@@ -13,12 +13,12 @@ from drlctl.runtime.artifacts.fetch import fetch_manifest, fetch_segments
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, load_manifest
 from drlctl.runtime.artifacts.segments import Segment, all_segments
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel, manifest_file
-from drlctl.runtime.config import FilePath
 from drlctl.runtime.errors import InvalidConfig, NotAllowed, PeerError, PeerLost
 from drlctl.runtime.files import cache_dir
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Tier
+from drlctl.runtime.node.config import ModelSources
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -26,21 +26,6 @@ from drlctl.runtime.transport.sockets import Context
 SEARCH_S = 30.0
 """Longest search of a device for an edge from which to fetch its models."""
 OFFER_S, SEARCH_PAUSE_S = 1.0, 0.1
-
-
-class ModelSources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Sources of a node's models, and when they are loaded."""
-
-    model_dirs: tuple[FilePath, ...] = ()
-    """Folders of built models."""
-    models: tuple[str, ...] = ()
-    """Models fetched from the node above: their manifests at the start, other files when they are first needed."""
-    preload: bool | None = None
-    """Load all models before the node serves. None: yes if all have folders and memory is not limited."""
-    store_dir: FilePath = ""
-    """Folder for fetched files; empty: a folder in the cache that all nodes of this host share."""
-    store_bytes: int = 4 << 30
-    """Most bytes of fetched files on the disk."""
 
 
 class Provision(msgspec.Struct, frozen=True, kw_only=True):

@@ -37,7 +37,8 @@ from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Instruction, Received, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
 from drlctl.runtime.protocol.peers.table import Neighbour
 from drlctl.runtime.protocol.service import Service

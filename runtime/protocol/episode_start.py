@@ -10,7 +10,8 @@ import msgspec
 from drlctl.runtime.messages import EpisodeStarted, StartEpisode
 from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import DropHeld, Instruction, Send
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.frames import to_frames
 
 ABOVE = b""

@@ -21,6 +21,8 @@ from drlctl.runtime.transport.link_rates import GRID_S, RateConfig, check_rate, 
 
 REQUEST_ID_BITS = 20
 """Number of low bits of a request id that count within its episode. Jitter depends only on them, so that it repeats in each episode."""
+PROBE_BYTES = 4096
+"""Size of a payload that measures the rate. The time of one or two packets tells little about it."""
 
 
 class Transfer(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,8 +163,8 @@ class LinkEstimator:
     """Shorter transfer times are clock noise."""
     JITTER_S = 0.05
     """A small payload can take this long on a fast link, so that is no reason for a probe."""
-    LARGE_BYTES, LARGE_LASTS_S = 4096, 10.0
-    """On a real link, the time of one or two packets tells little about the rate. It counts only without a recent larger payload."""
+    LARGE_LASTS_S = 10.0
+    """On a real link, a payload that is smaller than a probe counts only if there was no larger one for this long."""
 
     def __init__(self) -> None:
         self.rate_bytes_per_s = self.UNKNOWN_RATE_BYTES_PER_S
@@ -197,11 +199,11 @@ class LinkEstimator:
             arrived_at_s = at_s - 2 * self.delay_s  # of payload and acknowledgement
             sending_s = arrived_at_s - max(sent_at_s, self._busy_until_s)
             self._busy_until_s = max(arrived_at_s, self._busy_until_s)
-            if num_bytes >= self.LARGE_BYTES:
+            if num_bytes >= PROBE_BYTES:
                 self._large_at_s = at_s
             elif self._large_at_s is not None:
                 if at_s - self._large_at_s < self.LARGE_LASTS_S:
-                    self.has_dropped |= sending_s > max(2 * self.LARGE_BYTES / self.rate_bytes_per_s, self.JITTER_S)
+                    self.has_dropped |= sending_s > max(2 * PROBE_BYTES / self.rate_bytes_per_s, self.JITTER_S)
                     self._last = (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
                     return
                 is_current = False  # the link has had no gap for a probe

@@ -11,7 +11,8 @@ from drlctl.runtime.node.device.machine import DeviceMachine, Fallback
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.links import EmulatedLink

@@ -16,7 +16,8 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.protocol_helpers import CONTROLLER, LOGITS, decision, hear_from_above, make_identity, received, sent, tiny_manifest

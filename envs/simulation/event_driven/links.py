@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from drlctl.runtime.messages import Message
 from drlctl.runtime.protocol.events import Send, Source
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.links import EmulatedLink
 

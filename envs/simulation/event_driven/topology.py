@@ -19,7 +19,7 @@ from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import Source
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
-from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.links import EmulatedLink

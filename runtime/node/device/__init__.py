@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The state machine of a device, which gets each request of its clients decided and answers it."""

@@ -72,7 +72,8 @@ from drlctl.runtime.protocol.events import Inspected, Instruction, Received, Sen
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.breaker import Failover
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.reports.feedback import Feedback, ReportReader
 from drlctl.runtime.protocol.reports.trends import next_trends

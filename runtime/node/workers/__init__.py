@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The threads of a node's process, which perform the instructions that take time."""

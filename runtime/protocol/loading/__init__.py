@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Model files and segments: download from above, upload to nodes below, and loading into limited memory."""

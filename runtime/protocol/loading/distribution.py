@@ -12,7 +12,8 @@ from drlctl.runtime.protocol.loading.downloads import Downloads, Trouble
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.loading.segments import Loading
 from drlctl.runtime.protocol.loading.uploads import Uploads
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 
 DistributionEvent = Loaded | FileKept | PartRead
 

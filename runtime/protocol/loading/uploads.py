@@ -12,7 +12,8 @@ from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.messages import CHUNK_BYTES, MAX_FILE_BYTES, Chunk, ChunkQuery, ManifestFound, ManifestQuery, NotHere, NotHereReason
 from drlctl.runtime.protocol.events import Instruction, PartRead, ReadPart
 from drlctl.runtime.protocol.loading.downloads import Downloads, Trouble
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_ASKED_FOR = 64

@@ -1,10 +1,8 @@
-"""Connections to other nodes: reachability, telemetry, link estimates and messages to send."""
+"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to send."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -17,9 +15,8 @@ from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes, seal, to_frames
-from drlctl.runtime.transport.links import EmulatedLink, LinkEstimator, Transfer
+from drlctl.runtime.transport.links import PROBE_BYTES, EmulatedLink, LinkEstimator, Transfer
 
-PROBE_BYTES = 4096
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
@@ -383,116 +380,3 @@ class Connection:
             for link in self._links
         )
         return (own, *above)
-
-
-# ----------------------------------------------------------------
-# Connections from other nodes and from clients. Emulated links to nodes have queues of their own; links to clients are real.
-
-PRESENT_S = 1.0
-"""A node that will stop waits this long after the last ping of a node below."""
-SHORTEST_COUNT_S = 0.004
-"""Heartbeats that are closer than this were held up together. The time between them is too short to measure a load."""
-FORGOTTEN_AFTER_S = 300.0
-"""A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
-
-
-@dataclass(slots=True)
-class _Node:
-    link: EmulatedLink | None
-    beside: bool
-    pinged_at_s: float
-    counted_at_s: float
-    counted_s: float
-    """The part of all offered work that is its own, or came before `counted_at_s`."""
-    others_load: float = 0.0
-    is_released: bool = False
-    """Whether it has no more work here, after this node has told it that it will stop."""
-
-
-class Downstream:
-    """Sends answers to the nodes below, to neighbours and to clients. Its methods return Send instructions.
-
-    `make_link` and `make_beside` create the emulated links to a node below and to a neighbour; None: real links.
-    """
-
-    def __init__(self, make_link: Callable[[], EmulatedLink] | None, make_beside: Callable[[], EmulatedLink] | None = None) -> None:
-        self._make_link, self._make_beside = make_link, make_beside
-        self._nodes: dict[bytes, _Node] = {}
-        self._offered_s = 0.0
-        """Expected seconds of all work so far."""
-        self._episode = (0, 0.0)
-        """Seed and time zero of the latest episode."""
-
-    def is_node(self, peer: bytes, at_s: float, beside: bool = False) -> None:
-        """Register a peer that sent a ping as a node. `beside`: a neighbour of the same tier."""
-        known = self._nodes.get(peer)
-        if known is not None:
-            known.pinged_at_s = at_s
-            return
-        # nodes that reconnect have new ids, so old ones would accumulate
-        self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
-        make_link = self._make_beside if beside else self._make_link
-        link = make_link() if make_link is not None else None
-        if link is not None:
-            link.restart(*self._episode)
-        self._nodes[peer] = _Node(link, beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s)
-
-    def count_work(self, peer: bytes, work_s: float) -> None:
-        """A node or a client has offered work of this expected duration."""
-        self._offered_s += work_s
-        if peer in self._nodes:
-            self._nodes[peer].counted_s += work_s
-
-    def others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
-        """The value for the Pong to a registered node. A probe follows a heartbeat at once, so it gets the same value."""
-        node = self._nodes[peer]
-        if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT_S:
-            node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)
-            node.counted_at_s, node.counted_s = at_s, self._offered_s
-        return node.others_load
-
-    def leave(self, at_s: float) -> list[Send]:
-        """Tell all nodes that this one will stop."""
-        return [self.control(peer, Leaving(), at_s) for peer in self._nodes]
-
-    def release(self, peer: bytes) -> None:
-        """This node has no more work of the peer."""
-        if peer in self._nodes:
-            self._nodes[peer].is_released = True
-
-    def forget(self, peer: bytes) -> None:
-        """The peer has left for another node. It may come back."""
-        self._nodes.pop(peer, None)
-
-    def is_needed(self, at_s: float) -> bool:
-        """Whether a node that pinged lately may still send work, although this one will stop."""
-        return any(not node.is_released and at_s - node.pinged_at_s < PRESENT_S for node in self._nodes.values())
-
-    def is_beside(self, peer: bytes) -> bool:
-        """Whether the peer is a node of the same tier."""
-        return peer in self._nodes and self._nodes[peer].beside
-
-    def restart_link(self, client: Client, seed: int) -> None:
-        """Start a client's episode: answers to it follow another rate trace."""
-        self._episode = (seed, client.epoch_s)
-        link = self.link_to(client.peer)
-        if link is not None:
-            link.restart(seed, client.epoch_s, client.number)
-
-    def link_to(self, peer: bytes) -> EmulatedLink | None:
-        """The emulated link to a node; None for clients and real links."""
-        node = self._nodes.get(peer)
-        return node.link if node is not None else None
-
-    def control(self, peer: bytes, message: Message, at_s: float, request_id: int = -1) -> Send:
-        """Send a control message. `request_id`: local id of the request that it is about."""
-        link = self.link_to(peer)
-        release_at_s = link.control_arrives_at_s(at_s) if link is not None else 0.0
-        return Send(target="down", peer=peer, frames=to_frames(message), release_at_s=release_at_s, request_id=request_id)
-
-    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> tuple[Send, int]:
-        """Send a payload. Returns the instruction and the bytes."""
-        frames = seal(message, payload)
-        size, link = num_bytes(frames), self.link_to(peer)
-        release_at_s = link.transfer(transfer_id, size, at_s).arrives_at_s if link is not None else 0.0
-        return Send(target="down", peer=peer, frames=frames, release_at_s=release_at_s, request_id=transfer_id), size

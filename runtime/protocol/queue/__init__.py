@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The queue in front of a node's worker: fair among tenants, with admission control and batches."""

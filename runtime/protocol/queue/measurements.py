@@ -13,7 +13,7 @@ from drlctl.runtime.protocol.events import Instruction, MeasuredRun, RunMeasure,
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.downloads import Trouble
 from drlctl.runtime.protocol.loading.segments import Loading
-from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.queue.scheduler import Scheduler, segment_of
 from drlctl.runtime.transport.frames import to_frames
 

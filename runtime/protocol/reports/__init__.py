@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Reports of a node: telemetry, status, log lines, trends, and ended requests."""

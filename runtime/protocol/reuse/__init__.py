@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Answers without computation: the result cache and the frame filter."""

@@ -9,7 +9,8 @@ from drlctl.runtime.energy.radio import Transmission, active_joules
 from drlctl.runtime.messages import Message
 from drlctl.runtime.protocol.events import Instruction, Send
 from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import Payload
 
 

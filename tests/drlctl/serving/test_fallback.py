@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
-from drlctl.runtime.node.process import NodeConfig
-from drlctl.runtime.node.provision import ModelSources, first_model
+from drlctl.runtime.node.config import ModelSources, NodeConfig
+from drlctl.runtime.node.provision import first_model
 from drlctl.serving.fallback import queue_price_fallback, save_cost_model
 from drlctl.serving.node import serve
 from tests.drlctl.bundles import make_cost_model

@@ -21,7 +21,8 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
 from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.process import Node, NodeConfig
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import Node
 from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session

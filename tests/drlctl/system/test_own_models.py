@@ -24,7 +24,8 @@ from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
 from drlctl.runtime.models.spec.variant_names import AddOptions
-from drlctl.runtime.node.process import Node, NodeConfig
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import Node
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import silent

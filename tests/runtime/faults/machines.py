@@ -47,7 +47,8 @@ from drlctl.runtime.protocol.events import (
     UseEdges,
 )
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.reuse.streams import Streams

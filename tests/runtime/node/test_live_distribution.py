@@ -14,8 +14,8 @@ import pytest
 from drlctl.runtime.artifacts.segments import segments_of
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Failure, Message, Result, Work
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import Process, RunningNodes, launch_node, launch_nodes
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate

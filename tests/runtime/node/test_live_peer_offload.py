@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Decision, Failure, Outcome, Result, Submit, Work
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_node, launch_nodes
-from drlctl.runtime.node.process import NodeConfig
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.session import Session

@@ -27,7 +27,8 @@ from drlctl.runtime.protocol.events import Instruction, KeepFile, PartRead, Read
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime.distribution_helpers import (

@@ -16,7 +16,8 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
-from drlctl.runtime.node.process import Node, NodeConfig, load_node_config
+from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.process import Node
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.frames import from_frames, to_frames

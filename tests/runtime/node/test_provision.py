@@ -8,7 +8,8 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.node.provision import ModelSources, provide
+from drlctl.runtime.node.config import ModelSources
+from drlctl.runtime.node.provision import provide
 from drlctl.runtime.transport.sockets import Context
 
 

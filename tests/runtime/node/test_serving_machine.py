@@ -14,7 +14,8 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.queue.estimates import TimeAbove, expected_wait_s
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, features, image, received, runs, sent, tick

@@ -13,7 +13,8 @@ from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, UseControllers
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from tests.runtime.protocol_helpers import (
     LOGITS,

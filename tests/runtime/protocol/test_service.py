@@ -19,7 +19,7 @@ from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import CopyEnded, ModelCopied
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
-from drlctl.runtime.protocol.peers.connection import Downstream
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from tests.runtime.distribution_helpers import GRAPH_BYTES, WEIGHTS_BYTES, loadable_manifest, loaded, loads, stored
 from tests.runtime.faults.messages import mutated

@@ -15,7 +15,8 @@ import numpy as np
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec
 from drlctl.runtime.protocol.events import Instruction, Received, Send
 from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.federated.tasks import CancelLocal, Forget, Save, StepsTaken, TrainerResult, TrainerTask

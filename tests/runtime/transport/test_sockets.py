@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.node.process import NodeConfig, load_node_config
+from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.transport.sockets import Context, check_listen
 
 

@@ -23,7 +23,7 @@ from drlctl.runtime.errors import InvalidInput, NotAllowed, PeerLost, UnknownMod
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.node.process import NodeConfig
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol import clients
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session

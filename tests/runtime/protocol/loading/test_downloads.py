@@ -12,7 +12,8 @@ from drlctl.runtime.messages import CHUNK_BYTES, MAX_FILE_BYTES, Chunk, ChunkQue
 from drlctl.runtime.protocol.events import FileKept, Instruction, KeepFile, PartRead, ReadPart, Send
 from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S, MAX_ACTIVE, Downloads
 from drlctl.runtime.protocol.loading.uploads import Uploads
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.frames import unseal
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink

@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.runtime.messages import Result, Span
 from drlctl.runtime.protocol.clients import Client
-from drlctl.runtime.protocol.peers.connection import FORGOTTEN_AFTER_S, Downstream
+from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S, Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink

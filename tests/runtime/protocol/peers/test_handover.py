@@ -34,7 +34,8 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Run, RunMeasure, Send, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose, neighbour_finish_s
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink

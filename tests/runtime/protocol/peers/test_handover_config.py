@@ -10,7 +10,8 @@ import pytest
 
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.node.process import NodeConfig, build_machine
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import build_machine
 from drlctl.runtime.node.provision import provide
 from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import Send

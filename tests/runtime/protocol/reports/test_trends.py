@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import NodeTelemetry, Pong, Trends
-from drlctl.runtime.protocol.peers.connection import Connection, Downstream
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reports.trends import next_trends
 from drlctl.runtime.transport.links import LinkEstimator
 

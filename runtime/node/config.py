@@ -1,0 +1,94 @@
+"""The configuration of one node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from drlctl.runtime.config import FilePath, locate_files
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.messages.common import Fraction, NotNegative
+from drlctl.runtime.topology import Topology
+from drlctl.runtime.training.access import TrainingAccess
+from drlctl.runtime.transport.sockets import check_listen
+
+
+class ModelSources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Sources of a node's models, and when they are loaded."""
+
+    model_dirs: tuple[FilePath, ...] = ()
+    """Folders of built models."""
+    models: tuple[str, ...] = ()
+    """Models fetched from the node above: their manifests at the start, other files when they are first needed."""
+    preload: bool | None = None
+    """Load all models before the node serves. None: yes if all have folders and memory is not limited."""
+    store_dir: FilePath = ""
+    """Folder for fetched files; empty: a folder in the cache that all nodes of this host share."""
+    store_bytes: int = 4 << 30
+    """Most bytes of fetched files on the disk."""
+
+
+class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The configuration of a node process. Emulated slowdowns are relative to the first of its models."""
+
+    name: str
+    tier: Tier
+    listen: str = "tcp://127.0.0.1:*"
+    insecure: bool = False
+    """Allow connections to and from other hosts that are neither encrypted nor authenticated."""
+    keys: FilePath = ""
+    """Folder of a keyring, as `drlctl keys new` makes it. The node then accepts only connections with keys that are allowed there."""
+    upstream: str = ""
+    """Address of the node above; empty for the topmost node."""
+    other_edges: tuple[str, ...] = ()
+    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone."""
+    discover: bool = False
+    """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
+    announce: bool = False
+    """Edge only: announce it on the local network."""
+    neighbours: tuple[str, ...] = ()
+    """Edge only: addresses of the edges to which it may offload work."""
+    controller: str = ""
+    """Device only: address of the controller for clients without an episode."""
+    cost_model: FilePath = ""
+    """Device only, used by `drlctl node`: file with the cost model of the fallback."""
+    max_similarity: Fraction = 1.0
+    """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
+    topology: Topology = Topology()
+    training: TrainingAccess = TrainingAccess()
+    """Permissions of training jobs on this node."""
+    grace_s: NotNegative = 4.0
+    """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
+    exit_with_parent: bool = False
+    """End when standard input is closed, so that no node outlives the process that started it."""
+
+    def __post_init__(self) -> None:
+        check_listen(self.listen, self.insecure, self.keys)
+        if (self.other_edges or self.discover) and self.tier != "device":
+            raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
+        if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
+            raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
+        if self.neighbours and self.tier != "edge":
+            raise InvalidConfig(f"only edges have neighbours; got {', '.join(self.neighbours)} for a {self.tier}")
+        if len(set(self.neighbours)) != len(self.neighbours):
+            raise InvalidConfig(f"expected different addresses for the neighbours, got {', '.join(self.neighbours)}")
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """All addresses of nodes above, the preferred first."""
+        return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
+
+
+def load_node_config(path: Path) -> NodeConfig:
+    """Read a node's JSON configuration. Raises InvalidConfig."""
+    try:
+        return locate_files(msgspec.json.decode(path.read_bytes(), type=NodeConfig), path.parent)
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
+        raise InvalidConfig(f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}") from exc
+
+
+def node_name(tier: Tier, index: int) -> str:
+    """The first node of a tier has the tier's name, the next ones `edge-1`, `edge-2` and so on."""
+    return tier if index == 0 else f"{tier}-{index}"
