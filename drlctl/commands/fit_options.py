@@ -1,64 +1,124 @@
-"""Checks for options of `drlctl fit` that would have no effect."""
+"""The training job that the options of `drlctl fit` describe, and refusals of options that would have no effect."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import json
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 import typer
 
 if TYPE_CHECKING:
+    from drlctl.envs.scenario import Scenario
     from drlctl.runtime.messages import FitJob
 
+MINIBATCH_SEEDS = 1000
+"""Distance between the minibatch seeds of two jobs; each client adds its number."""
+SENSOR_NETWORK = "drlctl.runtime.models.networks.compact:activity_cnn"
+"""The default network for phone-sensor data."""
+
+USED_KEYS = ("fit", "topology", "name", "description", "model", "other_models")
+"""The keys of a scenario that a training job on its own nodes uses."""
 AVERAGING = ("federated", "hierarchical", "split")
 """Architectures in which a server aggregates updates."""
 
-_BELONGS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
-    "aggregator": ("--architecture federated, hierarchical or split", lambda job: job.architecture in AVERAGING),
-    "alpha": ("--partition dirichlet", lambda job: job.data.partition == "dirichlet"),
-    "cut": ("--architecture split", lambda job: job.architecture == "split"),
-    "edge_rounds": ("--architecture hierarchical", lambda job: job.architecture == "hierarchical"),
-    "labels_stay": ("--architecture split", lambda job: job.architecture == "split"),
-    "tolerate": ("--stragglers", lambda job: job.stragglers is not None),
+_NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
+    "fit.aggregator": ("--architecture federated, hierarchical or split", lambda job: job.architecture in AVERAGING),
+    "fit.data.alpha": ("fit.data.partition=dirichlet", lambda job: job.data.partition == "dirichlet"),
+    "fit.cut": ("--architecture split", lambda job: job.architecture == "split"),
+    "fit.edge_rounds": ("--architecture hierarchical", lambda job: job.architecture == "hierarchical"),
+    "fit.labels_stay": ("--architecture split", lambda job: job.architecture == "split"),
+    "fit.peers": ("--architecture gossip", lambda job: job.architecture == "gossip"),
 }
-"""Option -> the setting that it needs, and whether a job has it."""
+"""Key -> the setting that it needs, and whether a job has it."""
 
-NOT_WHERE_IT_RUNS = frozenset({"clients", "edges", "compare", "out", "name"})
+NOT_WHERE_IT_RUNS = frozenset({"clients", "compare", "out", "name"})
 """Options that the running system has settled already."""
-NOT_TO_COMPARE = frozenset({"architecture", "cut", "edge_rounds", "labels_stay", "stragglers", "tolerate", "air"})
-"""Options that differ between the jobs of a comparison."""
+NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
+"""Keys that differ between the jobs of a comparison."""
 
 
-def refuse_between(given: Collection[str]) -> None:
-    """Raise a usage error for options that have no effect beside another one, for any job."""
-    if "resume" in given:
-        refuse_beside("--resume", "the run's folder has the settings of its jobs", set(given) - {"resume", "as_json"})
-    if "running" in given:
-        refuse_beside("--running", "the running system has one client, and no run folder is written", NOT_WHERE_IT_RUNS.intersection(given))
-    elif "state" in given:
-        raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
-    if "compare" in given:
-        refuse_beside(
-            "--compare", "it runs every architecture and technique, each with its own settings", NOT_TO_COMPARE.intersection(given)
-        )
+def as_settings(
+    *, clients: int | None = None, architecture: str = "", rounds: int | None = None, tau: str = "", data: str = "", seed: int | None = None
+) -> list[str]:
+    """The options of a job as the `--set` settings that they stand for."""
+    values = {"data.num_clients": clients, "architecture": architecture or None, "rounds": rounds, "data.source": data or None}
+    if seed is not None:
+        values |= {"seed": seed, "data.seed": seed, "local.seed": MINIBATCH_SEEDS * seed}
+    if tau.isdecimal() and int(tau) > 0:
+        values |= {"tau.rule": "fixed", "tau.tau": int(tau), "tau.max_tau": max(100, int(tau))}
+    elif tau == "adaptive":
+        values |= {"tau.rule": "adaptive", "tau.tau": 1}
+    elif tau:
+        raise typer.BadParameter(f"tau is a number of local steps or 'adaptive', got {tau!r}", param_hint="--tau")
+    return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value is not None]
 
 
-def refuse_without_effect(given: Collection[str], job: FitJob) -> None:
-    """Raise a usage error for options that have no effect on this job."""
-    for name in sorted(_BELONGS.keys() & set(given)):
-        belongs, has_it = _BELONGS[name]
+def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
+    """The scenario with these settings.  A split job has cut 1 and sensor data have their own network, unless something else is given.
+
+    Raises InvalidConfig with the key that is wrong, and a usage error for a setting without effect on the job.
+    """
+    from drlctl.envs.scenario import load_scenario, with_settings
+    from drlctl.runtime.errors import InvalidConfig
+    from drlctl.runtime.messages import NetworkSpec
+
+    scenario = load_scenario(name_or_path)
+    first_cut = ["fit.cut=1"] if as_settings(architecture="split")[0] in settings and not scenario.fit.cut else []
+    scenario = with_settings(scenario, [*first_cut, *settings])
+    if scenario.fit.data.source.startswith("sensors:") and scenario.fit.network == NetworkSpec():
+        scenario = with_settings(scenario, [f"fit.network.factory={SENSOR_NETWORK}"])
+    job = scenario.fit
+    num_edges = scenario.topology.num_edges
+    if job.root == "edge" and num_edges > 1:
+        raise InvalidConfig(f"a job whose server is the edge needs one edge, got {num_edges}: set topology.num_edges to 1")
+    if num_edges > job.data.num_clients:
+        raise InvalidConfig(f"each edge needs a client, got {num_edges} edges and {job.data.num_clients} clients")
+    _refuse_without_effect(settings, job)
+    return scenario
+
+
+def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
+    if unused := sorted(set(_keys(settings)) - set(keys_below(settings, USED_KEYS))):
+        raise typer.BadParameter(f"a training job uses [fit] and [topology]; leave out {', '.join(unused)}", param_hint="--set")
+    for key in keys_below(settings, _NEEDS):
+        needed, has_it = _NEEDS[key]
         if not has_it(job):
             raise typer.BadParameter(
-                f"it has an effect only with {belongs}; this job is {job.architecture}, with {job.data.partition} data",
-                param_hint=_spelt(name),
+                f"{key} has an effect only with {needed}; this job is {job.architecture}, with {job.data.partition} data",
+                param_hint="--set",
             )
 
 
-def refuse_beside(mode: str, why: str, others: Collection[str]) -> None:
-    """Raise a usage error if there are options that have no effect beside `mode`."""
+def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
+    """Raise a usage error for options and settings that have no effect beside another option, for any job."""
+    if "resume" in given:
+        refuse_beside("--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "as_json"}))
+    if "running" in given:
+        settled = [*_spelt(NOT_WHERE_IT_RUNS.intersection(given)), *keys_below(settings, ("topology", "fit.data.num_clients"))]
+        refuse_beside("--running", "the running system has one client, and no run folder is written", settled)
+    elif "state" in given:
+        raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
+    if "compare" in given:
+        varied = [*_spelt({"architecture"}.intersection(given)), *keys_below(settings, NOT_TO_COMPARE)]
+        refuse_beside("--compare", "it runs every architecture and technique, each with its own settings", varied)
+
+
+def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:
+    """Raise a usage error if there are options or keys that have no effect beside `mode`."""
     if others:
-        raise typer.BadParameter(f"{why}; leave out {', '.join(map(_spelt, sorted(others)))}", param_hint=mode)
+        raise typer.BadParameter(f"{why}; leave out {', '.join(others)}", param_hint=mode)
 
 
-def _spelt(name: str) -> str:
-    return "SCENARIO" if name == "scenario" else f"--{name.replace('_', '-')}"
+def keys_below(settings: Sequence[str], tables: Collection[str]) -> list[str]:
+    """The keys of the settings that are among `tables`, or inside one of them."""
+    return [key for key in _keys(settings) if any(f"{key}.".startswith(f"{table}.") for table in tables)]
+
+
+def _keys(settings: Sequence[str]) -> list[str]:
+    return [setting.partition("=")[0].strip() for setting in settings]
+
+
+def _spelt(names: Collection[str]) -> list[str]:
+    irregular = {"scenario": "SCENARIO", "settings": "--set"}
+    return [irregular.get(name, f"--{name}") for name in sorted(names)]

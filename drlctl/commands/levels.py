@@ -36,17 +36,14 @@ def command(
     more privacy, more compute latency and energy.
     Records, summary.json and levels.html (extra `report`) go into the run's folder.
     """
-    from drlctl.commands.fit import with_fit
+    from drlctl.commands.fit_options import as_settings
     from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.terminal import print_grid, print_lines
     from drlctl.experiments.studies.levels.table import claim_lines, level_grid, level_legend
     from drlctl.runtime.extras import installed, require
 
-    chosen = load_scenario(scenario)
-    given = {"source": data or None, "num_clients": clients}
-    changes = {"rounds": rounds, "data": {key: value for key, value in given.items() if value is not None} or None}
-    chosen = with_fit(chosen, {key: value for key, value in changes.items() if value is not None}, edges=1)
+    chosen = load_scenario(scenario, settings=[*as_settings(clients=clients, rounds=rounds, data=data), "topology.num_edges=1"])
     require("train")
     from drlctl.runtime.training.export import with_fitting_network
     from drlctl.workflows.studies.levels import open_folder, run_levels

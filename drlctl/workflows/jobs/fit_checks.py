@@ -29,7 +29,7 @@ def check_jobs(jobs: Sequence[FitJob]) -> None:
         check_names(job)
         base = job.transfer.checkpoint if job.transfer is not None else ""
         if base and not Path(base).exists():
-            raise InvalidConfig(f"no pretrained network at {base!r}; give an earlier run's folder, a safetensors file, or `own`")
+            raise InvalidConfig(f"no pretrained network at {base!r}; give an earlier run's folder or a safetensors file")
     for data in {msgspec.json.encode(job.data): job.data for job in jobs}.values():
         _check_data(data)
     if len(jobs) == 1:

@@ -43,7 +43,7 @@ def test_a_job_is_trained_and_kept(digits_model: Path, tmp_path: Path) -> None:
     scenario = tmp_path / "bare.toml"
     scenario.write_text(SCENARIO)
     ran = run_cli(
-        "fit", str(scenario), "--compressor", "qsgd8", "--out", str(tmp_path), "--name", "one", "--seed", "3", "--json", timeout_s=110
+        "fit", str(scenario), "--set=fit.compressor=qsgd8", "--out", str(tmp_path), "--name", "one", "--seed", "3", "--json", timeout_s=110
     )
     assert ran.returncode == 0, ran.stderr
     (job,) = json.loads(ran.stdout)["jobs"]
@@ -61,14 +61,13 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
     for options, code, message in (
         (("--architecture", "star"), 78, "Invalid enum value 'star'"),
         (("--tau", "often"), 2, "tau is a number of local steps or 'adaptive'"),
-        (("--architecture", "gossip", "--base", "own"), 78, "'gossip' has no knowledge transfer"),
-        (("--secure", "--aggregator", "krum"), 78, "aggregator 'krum' compares single updates"),
-        (("--stragglers", "coded", "--clients", "4", "--tolerate", "4"), 78, "a round needs an answer; got 4 of 4"),
-        (("--stragglers", "coded", "--partition", "subject"), 78, "these data are private: they may not be copied"),
-        (("--tolerate", "2"), 2, "it has an effect only with --stragglers"),
-        (("--air", "10", "--aggregator", "median"), 78, "over the air the server gets only a sum"),
-        (("--freeze", "2"), 78, "a base needs transfer.checkpoint"),
-        (("--edges", "9"), 78, "got 9 edges and 8 clients"),
+        (("--architecture", "gossip", "--set=fit.transfer.checkpoint=base"), 78, "'gossip' has no knowledge transfer"),
+        (("--set=fit.secure_aggregation=true", "--set=fit.aggregator=krum"), 78, "aggregator 'krum' compares single updates"),
+        (("--clients", "4", "--set=fit.stragglers.tolerated=4"), 78, "a round needs an answer; got 4 of 4"),
+        (("--set=fit.stragglers.rule=coded", "--set=fit.data.partition=subject"), 78, "these data are private: they may not be copied"),
+        (("--set=fit.air.snr_db=10", "--set=fit.aggregator=median"), 78, "over the air the server gets only a sum"),
+        (("--set=fit.transfer.frozen=2",), 78, "a base needs transfer.checkpoint"),
+        (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),
         (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
         (("--running", "--compare", "--name", "one"), 2, "leave out --compare, --name"),
     ):

@@ -1,4 +1,4 @@
-"""Refusals of options of `drlctl fit` that would have no effect."""
+"""The job that the options of `drlctl fit` describe, and refusals of those that would have no effect."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from drlctl.commands.fit_options import SENSOR_NETWORK, as_settings, load_job_scenario
 from tests.drlctl.conftest import RunHere
 
 SPLIT = """
@@ -20,16 +21,15 @@ data = { num_clients = 2, partition = "iid" }
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("--labels-stay",), "--labels-stay: it has an effect only with --architecture split; this job is federated"),
-        (("--cut", "2"), "--cut: it has an effect only with --architecture split"),
-        (("--edge-rounds", "1"), "--edge-rounds: it has an effect only with --architecture hierarchical"),
-        (
-            ("--alpha", "0.1", "--partition", "iid"),
-            "--alpha: it has an effect only with --partition dirichlet",
-        ),
-        (("--aggregator", "median", "--architecture", "gossip"), "--aggregator: it has an effect only with --architecture federated"),
+        (("--set=fit.labels_stay=true",), "fit.labels_stay has an effect only with --architecture split; this job is federated"),
+        (("--set=fit.cut=2",), "fit.cut has an effect only with --architecture split"),
+        (("--set=fit.edge_rounds=1",), "fit.edge_rounds has an effect only with --architecture hierarchical"),
+        (("--set=fit.data.alpha=0.1", "--set=fit.data.partition=iid"), "alpha has an effect only with fit.data.partition=dirichlet"),
+        (("--set=fit.aggregator=median", "--architecture", "gossip"), "fit.aggregator has an effect only with --architecture federated"),
+        (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
+        (("--running", "--set=topology.num_edges=2"), "leave out topology.num_edges"),
         (("--architecture", "split", "--compare"), "leave out --architecture"),
-        (("--cut", "1", "--edge-rounds", "2", "--compare"), "leave out --cut, --edge-rounds"),
+        (("--set=fit.cut=1", "--set=fit.air.snr_db=2", "--compare"), "leave out fit.cut, fit.air.snr_db"),
         (("--state", "x.json"), "only with --running"),
     ],
 )
@@ -44,8 +44,8 @@ def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: 
     """Whether an option applies depends on the scenario and the other options together."""
     (tmp_path / "halves.toml").write_text(SPLIT)
     for options, code, message in (
-        (("--labels-stay", "--data", "/nowhere"), 65, "no data set '/nowhere'"),
-        (("--alpha", "1"), 2, "with iid data"),
+        (("--set=fit.labels_stay=true", "--data", "/nowhere"), 65, "no data set '/nowhere'"),
+        (("--set=fit.data.alpha=1",), 2, "with iid data"),
     ):
         ran = run_here("fit", "halves.toml", *options, cwd=tmp_path)
         assert ran.returncode == code, ran.stderr
@@ -53,7 +53,17 @@ def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: 
 
 
 def test_a_distillation_share_of_zero_is_refused(run_here: RunHere, tmp_path: Path) -> None:
-    """`--distil 0` is refused as out of range."""
-    ran = run_here("fit", "calm", "--base", "own", "--distil", "0", cwd=tmp_path)
+    """It is refused as out of range."""
+    ran = run_here("fit", "calm", "--set=fit.data.root_fraction=0.2", "--set=fit.transfer.distil.share=0", cwd=tmp_path)
     assert ran.returncode == 78
-    assert "> 0.0 - at `$.transfer.distil.share`, got 0.0" in ran.stderr
+    assert "> 0.0 - at `$.fit.transfer.distil.share`, got 0" in ran.stderr
+
+
+def test_split_jobs_and_sensor_data_have_defaults() -> None:
+    """They hold only if nothing else is given."""
+    split = as_settings(architecture="split")
+    assert load_job_scenario("calm", split).fit.cut == 1
+    assert load_job_scenario("calm", [*split, "fit.cut=2"]).fit.cut == 2
+    sensors = as_settings(data="sensors:phones")
+    assert load_job_scenario("calm", sensors).fit.network.factory == SENSOR_NETWORK
+    assert load_job_scenario("calm", [*sensors, "fit.network.factory=mine:Net"]).fit.network.factory == "mine:Net"
