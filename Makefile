@@ -43,7 +43,7 @@ check: $(STAMP)  ## lint, types and the import rules
 	@echo "== lint-imports"
 	@$(BIN)/lint-imports
 
-bench: $(STAMP)  ## the benchmarks; prints ratios measured in one run
+bench: $(STAMP)  ## overhead, daemon and sim_speed, as ratios measured in one run; ARGS=--help lists the others
 	@echo "== benchmarks $(ARGS)"
 	@$(BIN)/python -m benchmarks $(ARGS)
 

@@ -107,3 +107,7 @@ def _codec(profile: Profile, info: VariantProfile, share: float, device_s: float
 
 def _break(bits: str, share: float, rng: np.random.Generator) -> str:
     return "".join("0" if wrong else bit for bit, wrong in zip(bits, rng.random(len(bits)) < share, strict=True))
+
+
+if __name__ == "__main__":
+    main()

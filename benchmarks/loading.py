@@ -108,3 +108,7 @@ def main() -> None:
             print(f"{rate_per_s:<12g}{'live':<12}{columns}   {meter.fraction():.1%} steal time", flush=True)
         simulated = EventSystem(scenario, profile, split="test")
         print(f"{rate_per_s:<12g}{'simulated':<12}{_columns(run_episode(simulated, num_stages, SEED))}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

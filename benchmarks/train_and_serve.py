@@ -99,3 +99,7 @@ def main() -> None:
             print_row(f"learned, {name}", run_episodes(sim, choose, rule, cost_model), learned)
         for name, results in simple.items():
             print_row(f"queue price, {name}", results, learned)
+
+
+if __name__ == "__main__":
+    main()

@@ -22,7 +22,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.profile import Machine, MeasuredRun, Profile, VariantProfile, scaled_times
+from drlctl.runtime.profiling.profile import Machine, Profile
 from drlctl.runtime.topology import TierConfig
 
 
@@ -133,7 +133,7 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
             f" {_again(scenario, profile)}"
         )
     common = msgspec.structs.replace(topology, **tiers)
-    converted = msgspec.structs.replace(slowed_profile(profile, factors), machines=machines) if factors else profile
+    converted = msgspec.structs.replace(profile.slowed(factors), machines=machines) if factors else profile
     return Pair(msgspec.structs.replace(scenario, topology=common), converted)
 
 
@@ -154,36 +154,6 @@ def _given_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, prof
             f" set topology.{tier}.full_model_s, or {_again(scenario, profile)}"
         )
     return config.full_model_s_for(profile.host_full_model_s)
-
-
-def slowed_profile(profile: Profile, factors: dict[str, float]) -> Profile:
-    """The profile with all computations on a tier multiplied by its factor."""
-    device, edge = factors.get("device", 1.0), factors.get("edge", 1.0)
-    difficulty, files = profile.difficulty, profile.files
-    return msgspec.structs.replace(
-        profile,
-        variants={name: _slowed_variant(info, factors) for name, info in profile.variants.items()},
-        lookup_s=profile.lookup_s * device,
-        thumbnail_s=profile.thumbnail_s * device,
-        files=files.scaled(factors) if files is not None else None,
-        edge_lookup_s=profile.edge_lookup_s * edge,
-        edge_lookup_s_per_byte=profile.edge_lookup_s_per_byte * edge,
-        difficulty=msgspec.structs.replace(difficulty, look_s=difficulty.look_s * device) if difficulty is not None else None,
-    )
-
-
-def _slowed_variant(info: VariantProfile, factors: dict[str, float]) -> VariantProfile:
-    return msgspec.structs.replace(
-        info,
-        stage_s=scaled_times(info.stage_s, factors),
-        head_s=scaled_times(info.head_s, factors),
-        codecs={name: codec.scaled(factors) for name, codec in info.codecs.items()},
-        runs={tier: {key: _slowed_run(run, factors.get(tier, 1.0)) for key, run in runs.items()} for tier, runs in info.runs.items()},
-    )
-
-
-def _slowed_run(run: MeasuredRun, factor: float) -> MeasuredRun:
-    return msgspec.structs.replace(run, seconds=run.seconds * factor)
 
 
 # ---------------------------------------------------------------- checks

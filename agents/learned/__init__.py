@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""A trained policy as data and in use: bundles, their signatures, and the network in numpy.  Needs no torch."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Training of policies by PPO or DQN of stable-baselines3.  `train.py` is the entry."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Policies that need the simulator: tuned rules, the clairvoyant bound, and the held-out episodes that judge them."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Wrappers of the vector environment, for training: shaped rewards, requests only, tau only, and the adapter for stable-baselines3."""

@@ -15,12 +15,11 @@ import statistics
 from collections import deque
 from collections.abc import Mapping
 
-import msgspec
 import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import Comparison, Times, plain_state
-from drlctl.envs.cost.model import CostModel, LinkRange
+from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
@@ -126,7 +125,7 @@ class DriftWatch:
         ratios = {drift.part: drift.ratio for drift in self.drift if self.beyond}
         factors = {tier: ratios.get(tier, 1.0) for tier in TIERS}
         if any(abs(math.log(factors[tier] / self._factors[tier])) > (0.2 if self.beyond else 0.0) for tier in TIERS):
-            self._factors, self.rule = factors, QueuePrice(slowed(self._model, factors))
+            self._factors, self.rule = factors, QueuePrice(self._model.slowed(factors))
 
     def reset(self, seed: int) -> None:
         """Does nothing, because measurements outlast episodes."""
@@ -165,16 +164,6 @@ def link_times(link: LinkView, trained: LinkRange, num_bytes: float) -> Times:
     measured_s = 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
     shortest_s, longest_s = (2 * trained.delay_s + num_bytes / rate for rate in (trained.highest_bytes_per_s, trained.lowest_bytes_per_s))
     return Times(min(max(measured_s, shortest_s), longest_s), measured_s)
-
-
-def slowed(cost_model: CostModel, factors: Mapping[Tier, float]) -> CostModel:
-    """The cost model with the computing times of each tier multiplied by its factor."""
-    times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(cost_model, f"{tier}_s")) for tier in TIERS}
-    files = cost_model.files
-    if files is not None:
-        per_byte = tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s_per_byte, strict=True))
-        files = msgspec.structs.replace(files, decode_s_per_byte=per_byte)
-    return msgspec.structs.replace(cost_model, files=files, **times)
 
 
 def log_drift(device: str, before: frozenset[Part], watch: DriftWatch) -> list[str]:

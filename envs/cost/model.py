@@ -15,7 +15,7 @@ The exit's head runs with the last stage.  A decision with early exit has severa
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -30,7 +30,7 @@ from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, QueueFactor
 from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
-from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages import TIERS, Decision, Tier
 from drlctl.runtime.messages.common import NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
 from drlctl.runtime.topology import LinkConfig
@@ -270,6 +270,15 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         if self.similarity:
             return np.array(self.similarity)
         return np.array([float(decision.cuts[0] < self.exit_ends[decision.exit]) for decision in self.decisions])
+
+    def slowed(self, factors: Mapping[Tier, float]) -> CostModel:
+        """The cost model of `Profile.slowed`, for a device or controller, which has no profile."""
+        times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(self, f"{tier}_s")) for tier in TIERS}
+        files = self.files
+        if files is not None:
+            per_byte = tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s_per_byte, strict=True))
+            files = msgspec.structs.replace(files, decode_s_per_byte=per_byte)
+        return msgspec.structs.replace(self, files=files, **times)
 
     def restrict(self, decisions: Sequence[Decision]) -> CostModel:
         """The cost model of some of the decisions, in the given order.  Raises InvalidDecision for a decision that it does not have."""

@@ -159,17 +159,23 @@ def check_calibration(profile: Profile, scenario: Scenario, live: System) -> lis
         decisions.append(msgspec.structs.replace(decisions[1], codec=min(info.codecs, key=lambda name: info.codecs[name].cut_bytes[0])))
     measured = _measure(live, tuple(decisions), seed)
     simulated = _simulate(profile, calibration_scenario(scenario, profile), measured, seed)
-    answered = [key for key, outcome in simulated.items() if outcome.status == measured[key].status == "ok"]
+    pairs = _answered_in_both(measured, simulated)
     return [
         Agreement(
             decision=decision,
-            num_requests=len(keys),
-            live_s=statistics.median(measured[key].latency_s for key in keys),
-            simulated_s=statistics.median(simulated[key].latency_s for key in keys),
+            num_requests=len(own),
+            live_s=statistics.median(real.latency_s for real, _ in own),
+            simulated_s=statistics.median(modelled.latency_s for _, modelled in own),
         )
         for decision in decisions
-        if (keys := [key for key in answered if measured[key].decision == decision])
+        if (own := [pair for pair in pairs if pair[0].decision == decision])
     ]
+
+
+def _answered_in_both(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
+    """The live and the simulated outcome of each request that has an answer in both."""
+    pairs = [(outcome, simulated[request_id]) for request_id, outcome in live.items() if request_id in simulated]
+    return [(real, modelled) for real, modelled in pairs if real.status == modelled.status == "ok"]
 
 
 def _total_s(overheads: Overheads) -> float:
@@ -189,10 +195,8 @@ def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
     """Overheads from the medians of live minus simulated latency for requests that cross 0, 1 and 2 links.  None is negative."""
     gaps: dict[int, list[float]] = {0: [], 1: [], 2: []}
-    for request_id, outcome in live.items():
-        simulated_outcome = simulated.get(request_id)
-        if simulated_outcome is not None and outcome.status == simulated_outcome.status == "ok":
-            gaps[_hops(outcome)].append(outcome.latency_s - simulated_outcome.latency_s)
+    for real, modelled in _answered_in_both(live, simulated):
+        gaps[_hops(real)].append(real.latency_s - modelled.latency_s)
     base_s, edge_s, cloud_s = (statistics.median(gaps[hops]) if gaps[hops] else 0.0 for hops in (0, 1, 2))
     uplink_s = max(0.0, edge_s - base_s) if gaps[1] else 0.0
     wan_s = max(0.0, cloud_s - max(edge_s, base_s)) if gaps[2] else 0.0
@@ -201,11 +205,7 @@ def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Ov
 
 def residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residuals:
     """Medians of the differences in latency over requests that were answered both live and in simulation."""
-    pairs = [
-        (outcome.latency_s, simulated[request_id].latency_s)
-        for request_id, outcome in live.items()
-        if request_id in simulated and outcome.status == simulated[request_id].status == "ok"
-    ]
+    pairs = [(real.latency_s, modelled.latency_s) for real, modelled in _answered_in_both(live, simulated)]
     gaps_s = [abs(real - modelled) for real, modelled in pairs]
     fractions = [abs(real - modelled) / real for real, modelled in pairs]
     return Residuals(

@@ -5,6 +5,7 @@ The profiler writes it. Simulators, heuristics and the daemon read it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -54,6 +55,8 @@ class LoadingProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 SCHEMA = 1
+Factors = Mapping[str, float]
+"""Tier -> factor on the time of its computations.  A tier without one keeps its speed."""
 
 
 class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,12 +70,12 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     correct: dict[str, tuple[tuple[str, ...], ...]]
     """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for lossless codecs."""
 
-    def scaled(self, factors: dict[str, float]) -> CodecProfile:
+    def slowed(self, factors: Factors) -> CodecProfile:
         """The same with the times on each tier multiplied by its factor."""
-        return msgspec.structs.replace(self, encode_s=scaled_times(self.encode_s, factors), decode_s=scaled_times(self.decode_s, factors))
+        return msgspec.structs.replace(self, encode_s=slowed_times(self.encode_s, factors), decode_s=slowed_times(self.decode_s, factors))
 
 
-def scaled_times(seconds: dict[str, tuple[float, ...]], factors: dict[str, float]) -> dict[str, tuple[float, ...]]:
+def slowed_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> dict[str, tuple[float, ...]]:
     """Times by tier, multiplied by the tier's factor if it has one."""
     return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
 
@@ -124,6 +127,20 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """tier -> joules of each stage there, from a table. Without any, the energy is modelled (runtime/energy/model.py)."""
     runs: dict[str, dict[str, MeasuredRun]] = {}
     """tier -> stages ("2-5") -> their cost together, from a table. Such a tier runs only stages that were measured together."""
+
+    def slowed(self, factors: Factors) -> VariantProfile:
+        """The same with the times on each tier multiplied by its factor."""
+        runs = {
+            tier: {key: MeasuredRun(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
+            for tier, measured in self.runs.items()
+        }
+        return msgspec.structs.replace(
+            self,
+            stage_s=slowed_times(self.stage_s, factors),
+            head_s=slowed_times(self.head_s, factors),
+            codecs={name: codec.slowed(factors) for name, codec in self.codecs.items()},
+            runs=runs,
+        )
 
     def can_run(self, cuts: tuple[int, int], end: int) -> bool:
         """Whether every tier's part of the first `end` stages was measured there.  Without tables this is always so."""
@@ -192,9 +209,9 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
         """Mean size of the split's files."""
         return float(np.mean(self.num_bytes[split]))
 
-    def scaled(self, factors: dict[str, float]) -> FileProfile:
+    def slowed(self, factors: Factors) -> FileProfile:
         """The same with the times on each tier multiplied by its factor."""
-        return msgspec.structs.replace(self, decode_s=scaled_times({**self.decode_s}, factors))
+        return msgspec.structs.replace(self, decode_s=slowed_times(self.decode_s, factors))
 
 
 class LinkProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -293,12 +310,29 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
 
+    def slowed(self, factors: Factors) -> Profile:
+        """The same with every computation on a tier, and its machine, slower by the tier's factor."""
+        replace = msgspec.structs.replace
+        device = factors.get("device", 1.0)
+        edge = factors.get("edge", 1.0)
+        return replace(
+            self,
+            variants={name: info.slowed(factors) for name, info in self.variants.items()},
+            machines={tier: replace(one, full_model_s=one.full_model_s * factors.get(tier, 1.0)) for tier, one in self.machines.items()},
+            files=self.files and self.files.slowed(factors),
+            difficulty=self.difficulty and replace(self.difficulty, look_s=self.difficulty.look_s * device),
+            lookup_s=self.lookup_s * device,
+            thumbnail_s=self.thumbnail_s * device,
+            edge_lookup_s=self.edge_lookup_s * edge,
+            edge_lookup_s_per_byte=self.edge_lookup_s_per_byte * edge,
+        )
+
     def check_runs_live(self) -> None:
         """Raise InvalidProfile if the model is only a table."""
         if self.table:
             raise InvalidProfile(
                 f"{self.model!r} is only a table of measurements ({self.table}), so no node can run it; simulate it instead, with"
-                " `drlctl train` or drlctl.envs.make.make_sim, or add its network with `drlctl models add` and measure that"
+                " `drlctl train` or `drlctl evaluate --simulated`, or add its network with `drlctl models add` and measure that"
             )
 
     def steal_notice(self) -> list[str]:

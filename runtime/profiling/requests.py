@@ -15,7 +15,7 @@ import msgspec
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import TIERS, Decision, Outcome, StartEpisode
-from drlctl.runtime.profiling.profile import LinkProfile, Profile, VariantProfile, scaled_times
+from drlctl.runtime.profiling.profile import LinkProfile, Profile, VariantProfile, slowed_times
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.session import Session
@@ -63,13 +63,13 @@ def with_real_times(profile: Profile, requests: Requests, progress: Progress) ->
             factors[tier] = typical(one.compute_s[index] for one in steps) / info.whole_s(tier)
             file_s[tier] = typical(one.codec_s[index] for one in steps)
         variants[name] = msgspec.structs.replace(
-            info, stage_s=scaled_times(info.stage_s, factors), head_s=scaled_times(info.head_s, factors)
+            info, stage_s=slowed_times(info.stage_s, factors), head_s=slowed_times(info.head_s, factors)
         )
     files = profile.files
     if files is not None:
         size = typical(files.num_bytes["test"][:REPEATS])
         factors = {tier: file_s[tier] / ((fixed_s + size * per_byte_s) or 1.0) for tier, (fixed_s, per_byte_s) in files.decode_s.items()}
-        files = files.scaled(factors)
+        files = files.slowed(factors)
     progress("timing codecs on each tier", 0.83)
     profile = _with_codecs(msgspec.structs.replace(profile, variants=variants, files=files), requests, file_s["device"])
     progress("timing the links", 0.86)
@@ -103,7 +103,7 @@ def _with_codecs(profile: Profile, requests: Requests, file_s: float) -> Profile
         }
         codecs[name] = {tier: real_s / assumed_s for tier, (real_s, assumed_s) in times.items() if real_s > 0 and assumed_s > 0}
     variants = {
-        key: msgspec.structs.replace(each, codecs={name: codec.scaled(codecs[name]) for name, codec in each.codecs.items()})
+        key: msgspec.structs.replace(each, codecs={name: codec.slowed(codecs[name]) for name, codec in each.codecs.items()})
         for key, each in profile.variants.items()
     }
     return msgspec.structs.replace(profile, variants=variants)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve, shipped_profile
 from drlctl.envs.pairing import for_model, pair, stretch_notice
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
@@ -138,3 +139,15 @@ def test_profiles_of_version_0_1_work_with_their_scenario() -> None:
     assert pair(congested, earlier) == (congested, earlier)
     with pytest.raises(InvalidProfile, match=r"earlier version; measure a new one with `drlctl profile levels --model digits-cnn`"):
         pair(load_scenario("levels"), earlier)
+
+
+@pytest.mark.parametrize("name", ["congested", "grocery"])
+def test_a_slowed_cost_model_is_that_of_the_slowed_profile(name: str) -> None:
+    """The controller, which has only a cost model, and the learner, which has the profile, mean the same by a slower tier."""
+    scenario, profile = resolve(name, None)
+    factors = {"device": 2.0, "edge": 0.5, "cloud": 3.0}
+    of_profile = build_cost_model(profile.slowed(factors), scenario)
+    direct = build_cost_model(profile, scenario).slowed(factors)
+    for times in ("device_s", "edge_s", "cloud_s"):
+        assert getattr(direct, times) == pytest.approx(getattr(of_profile, times), rel=1e-12)
+    assert direct.files == of_profile.files

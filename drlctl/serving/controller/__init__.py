@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The controller of `drlctl serve`.  A question goes from `daemon.py` through `supervisor.py` to `decisions.py`."""

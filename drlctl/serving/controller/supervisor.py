@@ -1,7 +1,7 @@
 """The daemon's feedback loop: it joins outcomes to decisions, watches drift, and tests a learner's policies.
 
     observation --> the policy in use, or a candidate in its turn --> during drift: the corrected queue price
-    report      --> joined by request id --> drift, rollout, recorder, metrics, live page
+    report      --> joined by request id --> drift, trial, recorder, metrics, live page
 
 One thread calls the methods.  Other threads may read the attributes and properties.
 """
@@ -26,7 +26,7 @@ from drlctl.serving.controller.decisions import Answer, Controller, LoadedPolicy
 from drlctl.serving.controller.history import History
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
-from drlctl.serving.controller.trial import Rollout, Verdict, is_candidates
+from drlctl.serving.controller.trial import Trial, Verdict, is_candidates
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
 
 MAX_OPEN = 4096
@@ -58,7 +58,7 @@ class _Deployed:
 
 class _Candidate(NamedTuple):
     deployed: _Deployed
-    rollout: Rollout
+    trial: Trial
 
 
 class _Open(NamedTuple):
@@ -115,8 +115,8 @@ class Supervisor:
         """The state of the learner's latest candidate in words; empty if there was none."""
         if (candidate := self._candidate) is None:
             return self._last_verdict
-        place = "in the shadow" if candidate.rollout.phase == "shadow" else "on trial"
-        return f"{_named(candidate)} is {place}: {candidate.rollout.progress:.0%} done"
+        place = "in the shadow" if candidate.trial.phase == "shadow" else "on trial"
+        return f"{_named(candidate)} is {place}: {candidate.trial.progress:.0%} done"
 
     # ------------------------------------------------------------ questions and reports
 
@@ -124,7 +124,7 @@ class Supervisor:
         """Decide one request of a device, and `keep` the question until its outcome arrives."""
         deployed, candidate, turn = self._present, self._candidate, None
         if candidate is not None and peer in candidate.deployed.watches and observation.model == deployed.controller.model:
-            turn = candidate.rollout.next_turn(bool(candidate.deployed.watches[peer].beyond))
+            turn = candidate.trial.next_turn(bool(candidate.deployed.watches[peer].beyond))
             if turn is not None and is_candidates(turn):
                 deployed = candidate.deployed
         watch = deployed.watches.get(peer)
@@ -147,8 +147,8 @@ class Supervisor:
         with np.errstate(all="ignore"):  # devices may report any number
             self._compare(peer, {request_id: each.question.observation for request_id, each in asked.items()})
             self._count(peer, asked)
-        if self._candidate is not None and self._candidate.rollout.verdict is not None:
-            self._conclude(self._candidate, self._candidate.rollout.verdict)
+        if self._candidate is not None and self._candidate.trial.verdict is not None:
+            self._conclude(self._candidate, self._candidate.trial.verdict)
 
     def tick(self, at_s: float) -> None:
         """Forget silent devices."""
@@ -186,8 +186,8 @@ class Supervisor:
             question, candidate = found.question, found.candidate
             if candidate is not None and candidate is self._candidate:
                 if found.turn is not None:
-                    candidate.rollout.ended(found.turn, cost, ended.decided_by == "controller")
-                elif candidate.rollout.phase == "shadow":
+                    candidate.trial.ended(found.turn, cost, ended.decided_by == "controller")
+                elif candidate.trial.phase == "shadow":
                     self._shadow(candidate, peer, question)
             recorded.append(
                 Recorded(
@@ -217,7 +217,7 @@ class Supervisor:
         """Begin to test a learner's policy.  Raises InvalidBundle as `check_candidate`."""
         self.loaded.check_candidate(loaded)
         miss = Outcome(request_id=0, status="deadline", deadline_s=loaded.cost_model.deadline_s)
-        self._candidate = _Candidate(self._deploy(loaded), Rollout(objective.cost(loaded.cost_model.objective, miss)))
+        self._candidate = _Candidate(self._deploy(loaded), Trial(objective.cost(loaded.cost_model.objective, miss)))
         self._tell("a candidate is in the shadow", "digest", loaded.digest[:12])
 
     def refuse(self, reason: str) -> None:
@@ -239,8 +239,8 @@ class Supervisor:
         if isinstance(own.message, Decided) and own.reason != "non_finite":
             own_cost = costs[rule.cost_model.find(own.message.decision)]
         is_drifting = bool(candidate.deployed.watches[peer].beyond)
-        candidate.rollout.shadowed(costs[rule.cost_model.find(given.message.decision)], own_cost, is_drifting)
-        if candidate.rollout.phase == "trial" and candidate.rollout.verdict is None:
+        candidate.trial.shadowed(costs[rule.cost_model.find(given.message.decision)], own_cost, is_drifting)
+        if candidate.trial.phase == "trial" and candidate.trial.verdict is None:
             self._tell("a candidate is on trial", "digest", candidate.deployed.controller.loaded.digest[:12])
 
     def _conclude(self, candidate: _Candidate, verdict: Verdict) -> None:

@@ -33,13 +33,13 @@ Result = Literal["accepted", "rejected", "rolled_back"]
 
 
 class Verdict(NamedTuple):
-    """The end of a rollout."""
+    """The end of a trial."""
 
     result: Result
     reason: str
 
 
-class Rollout:
+class Trial:
     """Counts the costs of both policies, and has a `verdict` when it has seen enough."""
 
     def __init__(self, miss_cost: float) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.pairing import Pair, slowed_profile
+from drlctl.envs.pairing import Pair
 from drlctl.envs.simulation.vectorised.setup import background_job_s, link_in_force
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import TIERS, LinkView
@@ -49,8 +49,7 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
     for index, name in enumerate(("uplink", "wan")):
         views = [request.observation.links[index] for request in requests if request.observation.nodes[index + 1].reachable]
         links[name] = _link(link_in_force(getattr(scenario.topology, name), getattr(profile, name)), views)
-    machines = {tier: replace(machine, full_model_s=machine.full_model_s * factors[tier]) for tier, machine in profile.machines.items()}
-    profile = replace(slowed_profile(profile, factors), machines=machines, overheads=replace(profile.overheads, base_s=base_s))
+    profile = replace(profile.slowed(factors), overheads=replace(profile.overheads, base_s=base_s))
     scenario = replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests))
     return Pair(replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None), profile)
 

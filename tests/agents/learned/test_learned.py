@@ -59,7 +59,7 @@ observation = msgspec.json.decode(Path({str(tmp_path / "observation.json")!r}).r
 BundlePolicy(load_bundle(Path({str(tmp_path / "bundle")!r}))).decide(observation)
 print(sorted(name for name in sys.modules if name.split(".")[0] in ("torch", "stable_baselines3", "pickle")))
 """
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=root, check=False)
     assert done.returncode == 0, done.stderr
     assert "torch" not in done.stdout

@@ -15,13 +15,12 @@ from drlctl.runtime.errors import InvalidBundle, InvalidConfig
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
 from drlctl.serving.controller.bundle_source import BundleSource
 from drlctl.serving.controller.decisions import LoadedPolicy, prepare
-from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Rollout, is_candidates, trial_verdict
-from drlctl.serving.drift import slowed
+from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Trial, is_candidates, trial_verdict
 from tests.drlctl.serving.world import rule_bundle, share_on, supervised, true_model
 
 
 def for_edge(slowdown: float) -> LoadedPolicy:
-    return prepare(rule_bundle(slowed(true_model(), {"device": 1, "edge": slowdown, "cloud": 1})))
+    return prepare(rule_bundle(true_model().slowed({"device": 1, "edge": slowdown, "cloud": 1})))
 
 
 @pytest.mark.parametrize(
@@ -44,15 +43,15 @@ def test_the_verdict_of_a_trial(costs: list[float], result: str | None) -> None:
 
 @pytest.mark.parametrize(("cost", "is_of_policy", "reason"), [(1.2, True, "measured cost"), (1.0, False, "too few")])
 def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_of_policy: bool, reason: str) -> None:
-    rollout = Rollout(miss_cost=4.0)
+    trial = Trial(miss_cost=4.0)
     for _ in range(SHADOW_REQUESTS):
-        rollout.shadowed(1.0, 1.0, is_drifting=False)
-    rollout.ended(0, 1e6, is_of_policy=True)
-    while rollout.verdict is None:
-        turn = rollout.next_turn(is_drifting=False)
-        rollout.ended(turn, cost if is_candidates(turn) else 1.0, is_of_policy)
-    assert rollout.verdict.result == "rolled_back"
-    assert reason in rollout.verdict.reason
+        trial.shadowed(1.0, 1.0, is_drifting=False)
+    trial.ended(0, 1e6, is_of_policy=True)
+    while trial.verdict is None:
+        turn = trial.next_turn(is_drifting=False)
+        trial.ended(turn, cost if is_candidates(turn) else 1.0, is_of_policy)
+    assert trial.verdict.result == "rolled_back"
+    assert reason in trial.verdict.reason
 
 
 def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:

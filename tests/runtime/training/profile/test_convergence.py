@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.federated_runs import record_run
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.convergence_fit import error, fit, predict
 from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.training.tau.adaptive import combine_estimates
+from tests.runtime.training.profile.federated_runs import record_run
 from tests.runtime.training.updates import estimate_of, record_of
 
 RATE = 0.1
