@@ -71,6 +71,11 @@ def command(
         raise typer.BadParameter(
             f"{scenario} names the profile of its machines; give their addresses to measure it again", param_hint="--address"
         )
+    _on_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
+
+
+def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
+    """Start the scenario's nodes, and write and print their profile."""
     from drlctl.commands.models import print_difficulty
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.experiments.output.report import Grid
