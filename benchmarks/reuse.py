@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+from scipy.stats import binomtest
 
 from drlctl.runtime.artifacts.examples import load_examples
-from drlctl.runtime.inference.binomial import binomial_upper
 from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache, Sketcher, fingerprint
 from drlctl.runtime.inference.difficulty import difficulty_features
 from drlctl.runtime.inference.engine import Engine
@@ -66,7 +66,8 @@ def print_errors(engine: Engine, sketcher: Sketcher, images: np.ndarray, model: 
         for bound in BOUNDS:
             correct = similar_hits(keys, answers, bound)
             num_wrong = correct.count(False)
-            error, upper = num_wrong / max(1, len(correct)), binomial_upper(num_wrong, len(correct))
+            error = num_wrong / max(1, len(correct))
+            upper = binomtest(num_wrong, len(correct), alternative="less").proportion_ci().high if len(correct) else 1.0
             print(f"{name:18}{bound:5}{len(correct):9}{num_wrong:7}{error:8.3f}{upper:12.3f}")
 
 

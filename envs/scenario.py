@@ -240,7 +240,19 @@ def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenari
 
 def read_scenario(path: Path) -> Scenario:
     """Read a scenario that drlctl itself has written.  Raises InvalidConfig."""
-    return locate_files(decode_config(_load_tables(path), Scenario, str(path)), path.parent)
+    return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
+
+
+def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
+    """The scenario in the tables of a file.  Raises InvalidConfig.
+
+    Removes `relevance = ""` from the tables of the tiers.  It has no meaning, but run folders of version 0.1 contain it.
+    """
+    topology = tables.get("topology")
+    for tier in topology.values() if isinstance(topology, dict) else ():
+        if isinstance(tier, dict) and tier.get("relevance") == "":
+            del tier["relevance"]
+    return decode_config(tables, Scenario, origin)
 
 
 def _load_tables(path: Path) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.config import FilePath, check_ranges
+from drlctl.runtime.config import check_ranges
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS, RadioName
 from drlctl.runtime.errors import InvalidConfig
@@ -20,7 +20,7 @@ from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
-LOOKING_KEYS = ("cache", "filter", "relevance", "difficulty")
+LOOKING_KEYS = ("cache", "filter", "difficulty")
 """Keys of a tier that have inputs looked at before anything is computed."""
 SHARING_KEYS = ("tenancy", "batching", "handover")
 """Keys of a tier that say who is served when, with whom, and on which of its nodes."""
@@ -60,8 +60,6 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Result cache: answers for inputs that come again. Default: no cache."""
     filter: FilterConfig | None = None
     """Device only: frame filter, which repeats the last answer for a frame that has not changed. Default: no filter."""
-    relevance: FilePath = ""
-    """Device only: file of a relevance model, with which the filter also skips frames without anything of interest."""
     difficulty: bool = False
     """Device only: predict how likely each exit is wrong. In a scenario, set `techniques.difficulty` instead."""
     tenancy: TenancyConfig = ONE_TENANT
@@ -78,7 +76,6 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def __post_init__(self) -> None:
         check_ranges(self)
         with_cpu(self.providers or ())
-        require(not self.relevance or self.filter is not None, "relevance is a part of the filter: give the tier a filter too")
 
     @property
     def emulated(self) -> bool:
@@ -188,7 +185,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def without_reuse(self) -> Topology:
         """The same without looking at inputs, every model in memory, one device, and one edge that does all itself: for profiles."""
-        plain = {"cache": None, "filter": None, "relevance": "", "difficulty": False, "handover": None, "model_memory_bytes": None}
+        plain = {"cache": None, "filter": None, "difficulty": False, "handover": None, "model_memory_bytes": None}
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
         return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud, num_devices=1, num_edges=1, distribute=False)
 

@@ -19,8 +19,7 @@ import msgspec
 
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.envs.scenario import Scenario
-from drlctl.runtime.config import decode_config
+from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json, write_atomically, write_json
 from drlctl.runtime.keys.keyring import own_key
@@ -86,7 +85,7 @@ class RunFolder:
     def check_same(self, request: RunRequest) -> None:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
-        before["scenario"] = decode_config(before.get("scenario", {}), Scenario, str(self.path / RUN_NAME))  # absent keys are defaults
+        before["scenario"] = decode_scenario(before.get("scenario", {}), str(self.path / RUN_NAME))  # absent keys are defaults
         given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:

@@ -1,25 +1,8 @@
-"""Statistics of binary events: a confidence bound for a rate, and scores for predicted probabilities."""
+"""Scores for predicted probabilities of binary events."""
 
 from __future__ import annotations
 
 import numpy as np
-
-from drlctl.runtime.errors import InvalidInput
-
-
-def binomial_upper(num_hits: int, num_trials: int, confidence: float = 0.95) -> float:
-    """The one-sided upper confidence bound of a rate, after `num_hits` in `num_trials` independent trials.
-
-    It is 1 without trials. Raises InvalidInput unless 0 <= hits <= trials and 0 < confidence < 1.
-    Source: Clopper & Pearson, Biometrika 1934, one side.
-    """
-    from scipy.stats import beta
-
-    if not 0 <= num_hits <= num_trials:
-        raise InvalidInput(f"expected 0 <= hits <= trials, got {num_hits} of {num_trials}")
-    if not 0.0 < confidence < 1.0:
-        raise InvalidInput(f"confidence must be in (0, 1), got {confidence!r}")
-    return 1.0 if num_hits == num_trials else float(beta.ppf(confidence, num_hits + 1, num_trials - num_hits))
 
 
 def brier(probabilities: np.ndarray, targets: np.ndarray) -> float:

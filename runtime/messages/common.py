@@ -19,9 +19,9 @@ Status = Literal["ok", "deadline", "overload", "peer_lost", "bad_input", "intern
 
 DecidedBy = Literal["controller", "fallback", "client", "nobody"]
 
-Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged", "filter-irrelevant"]
+Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged"]
 """Why a request needed no computation: the result cache had an equal or a similar input, or the frame filter found the frame
-unchanged or irrelevant. `no`: the answer was computed."""
+unchanged. `no`: the answer was computed."""
 
 MAX_NAME_CHARS = 128
 REQUEST_BITS = 50

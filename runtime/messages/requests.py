@@ -284,7 +284,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     memory_bytes: tuple[int, int, int] = (0, 0, 0)
     """Latest reported peak resident set size per tier."""
     reused: Reused = "no"
-    """Source of an answer that was not computed. `filter-irrelevant` answers have no prediction."""
+    """Source of an answer that was not computed."""
     reused_at: Tier | None = None
     """Tier that had the answer."""
     tenant: str = ""

@@ -33,7 +33,6 @@ from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import TIERS, Outcome, Refused, StatusReport
@@ -84,7 +83,7 @@ from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.text import printable_block
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
+from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.federated.tasks import TrainerTask
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
@@ -183,7 +182,7 @@ def build_machine(
         fallback=fallback,
         controller=config.controller,
         cache=tier.cache,
-        streams=_streams(tier),
+        streams=Streams(tier.filter) if tier.filter is not None else None,
         difficulty=difficulty or {},
         manifests=provision.manifests,
         model_memory=provision.model_memory,
@@ -208,13 +207,6 @@ def _difficulty(config: NodeConfig) -> dict[str, DifficultyPredictor]:
     first, *others = map(Path, config.model_dirs)
     folders = [first, *(folder for folder in others if (folder / DIFFICULTY_NAME).exists())]
     return {predictor.card.model: predictor for predictor in map(read_difficulty, folders) if predictor.targets}
-
-
-def _streams(tier: TierConfig) -> Streams | None:
-    """The frame filters of a device. Raises InvalidPredictor for an invalid relevance file."""
-    if tier.filter is None:
-        return None
-    return Streams(tier.filter, load_relevance(Path(tier.relevance)) if tier.relevance else None)
 
 
 def _maker(name: str, link: LinkConfig) -> Callable[[], EmulatedLink] | None:

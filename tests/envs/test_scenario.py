@@ -25,7 +25,7 @@ from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 def test_caches_need_no_other_profile(name: str) -> None:
     """Scenarios with and without caches can use the same profile."""
     scenario = load_scenario(name)
-    device = msgspec.structs.replace(scenario.topology.device, cache=CacheConfig(), filter=FilterConfig(), relevance="file")
+    device = msgspec.structs.replace(scenario.topology.device, cache=CacheConfig(), filter=FilterConfig())
     reusing = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=device))
     slower = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=TierConfig(slowdown=99.0)))
     assert reusing.topology_digest() == scenario.topology_digest() != slower.topology_digest()
@@ -33,11 +33,9 @@ def test_caches_need_no_other_profile(name: str) -> None:
 
 FILES = """
 name = "mine"
+profile = "profiles/mine.json"
 [topology.uplink]
 rate = { kind = "trace", path = "city.jsonl" }
-[topology.device]
-filter = {}
-relevance = "models/relevance.safetensors"
 [fit.data]
 source = "sensors:walks.tar.gz"
 """
@@ -53,7 +51,7 @@ def test_paths_count_from_the_scenario_s_folder(tmp_path: Path, monkeypatch: pyt
     assert load_scenario(tmp_path / "mine.toml") == loaded
     assert isinstance(loaded.topology.uplink.rate, TraceRate)
     assert loaded.topology.uplink.rate.path == str(tmp_path / "city.jsonl")
-    assert loaded.topology.device.relevance == str(tmp_path / "models" / "relevance.safetensors")
+    assert loaded.profile == str(tmp_path / "profiles" / "mine.json")
     assert loaded.fit.data.source == f"sensors:{tmp_path / 'walks.tar.gz'}"
 
 

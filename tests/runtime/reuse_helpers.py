@@ -9,7 +9,7 @@ from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.cache.fingerprint import payload_fingerprint
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.inference.filter import FilterConfig, RelevanceModel
+from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -42,7 +42,6 @@ def caching_device(
     cache: CacheConfig | None = CACHE,
     *,
     filter: FilterConfig | None = None,
-    relevance: RelevanceModel | None = None,
     manifest: Manifest | None = None,
     controller: bool = False,
     difficulty: DifficultyPredictor | None = None,
@@ -57,7 +56,7 @@ def caching_device(
         radio_power=RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
         controller=CONTROLLER.decode() if controller else "",
         cache=cache,
-        streams=Streams(filter, relevance) if filter is not None else None,
+        streams=Streams(filter) if filter is not None else None,
         difficulty={"tiny": difficulty} if difficulty is not None else {},
     )
     hear_from_above(device, 0.6)

@@ -36,7 +36,6 @@ def test_a_scenario_switches_reuse_with_a_table() -> None:
         ({"device": {"filter": {"threshold": -1.0}}}, [">= 0", "$.device.filter.threshold", "got -1.0"]),
         ({"edge": {"filter": {}}}, ["edge.filter", "only the device"]),
         ({"uplink": {"rate": {"kind": "celular"}}}, ["'celular'", "mean 'cellular'", "allowed: constant, cellular, trace"]),
-        ({"device": {"relevance": "file"}}, ["filter too", "$.device"]),
     ],
 )
 def test_a_mistake_is_named_with_its_key_and_what_is_allowed(data: dict[str, object], words: list[str]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
@@ -12,7 +11,6 @@ from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.links import VirtualConnection, VirtualDownstream
 from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoader
 from drlctl.envs.simulation.event_driven.node import Receiver, Route, SimulatedNode
-from drlctl.runtime.inference.filter import load_relevance
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.server import EdgeMachine
@@ -78,7 +76,6 @@ class SimulatedNodes:
     def _device(self, name: str, uplink: VirtualConnection) -> VirtualDevice:
         constants, topology = self._constants, self._constants.scenario.topology
         tier = topology.device
-        relevance = load_relevance(Path(tier.relevance)) if tier.filter is not None and tier.relevance else None
         return VirtualDevice(
             self._identity(name, "device"),
             constants.models["device"],
@@ -88,7 +85,7 @@ class SimulatedNodes:
             compute_power=topology.compute_power,
             radio_power=topology.radio_power,
             cache=tier.cache,
-            streams=Streams(tier.filter, relevance) if tier.filter is not None else None,
+            streams=Streams(tier.filter) if tier.filter is not None else None,
             difficulty=constants.difficulty,
             model_memory=self._model_memory("device"),
         )

@@ -4,7 +4,6 @@
     stale       the last processed frame is too old                     process
     unchanged   the difference to the last processed frame is below
                 the threshold: its answer applies                       skip
-    irrelevant  the relevance model finds nothing of interest           skip
     changed     else                                                    process
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they exceed the threshold.
@@ -19,12 +18,10 @@ import numpy as np
 
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.inference.filter import difference
-from drlctl.runtime.inference.filter.difference import Background
-from drlctl.runtime.inference.filter.relevance import RelevanceModel, relevance_features
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages.common import NotNegative, Positive
 
-Reason = Literal["first", "stale", "unchanged", "irrelevant", "changed"]
+Reason = Literal["first", "stale", "unchanged", "changed"]
 MEASURES = {"blocked": difference.blocked, "mean": difference.mean}
 """Difference functions for thumbnails by name."""
 
@@ -60,7 +57,7 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def skip(self) -> bool:
         """Whether the frame is skipped."""
-        return self.reason in ("unchanged", "irrelevant")
+        return self.reason == "unchanged"
 
 
 class StreamFilter(Generic[A]):
@@ -69,10 +66,9 @@ class StreamFilter(Generic[A]):
     After the result "unchanged", `answer` is the answer for the frame. Times are those of any monotonic clock.
     """
 
-    def __init__(self, config: FilterConfig, relevance: RelevanceModel | None = None) -> None:
-        self._config, self._relevance = config, relevance
+    def __init__(self, config: FilterConfig) -> None:
+        self._config = config
         self._measure = MEASURES[config.measure]
-        self._background = Background() if relevance else None
         self._reference: FilterResult | None = None
         self._answer: A | None = None
 
@@ -87,30 +83,18 @@ class StreamFilter(Generic[A]):
 
     def check_thumbnail(self, small: np.ndarray, at_s: float) -> FilterResult:
         """`check` for the thumbnail of a frame."""
-        features = self._relevance_features(small)
         reference = self._reference
         if reference is None or reference.thumbnail.shape != small.shape:
             return FilterResult(reason="first", difference=float("inf"), thumbnail=small, at_s=at_s)
         differs = float(self._measure(small, reference.thumbnail))
-        return FilterResult(reason=self._reason(differs, at_s - reference.at_s, features), difference=differs, thumbnail=small, at_s=at_s)
+        return FilterResult(reason=self._reason(differs, at_s - reference.at_s), difference=differs, thumbnail=small, at_s=at_s)
 
     def processed(self, result: FilterResult, answer: A) -> None:
         """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
             self._reference, self._answer = result, answer
 
-    def _reason(self, differs: float, age_s: float, features: np.ndarray | None) -> Reason:
+    def _reason(self, differs: float, age_s: float) -> Reason:
         if age_s >= self._config.max_age_s:
             return "stale"
-        if differs < self._config.threshold:
-            return "unchanged"
-        if self._relevance is not None and features is not None and self._relevance.is_irrelevant(features):
-            return "irrelevant"
-        return "changed"
-
-    def _relevance_features(self, small: np.ndarray) -> np.ndarray | None:
-        """The features of a frame. Also updates the background, so it must be called for every frame."""
-        if self._background is None:
-            return None
-        background = self._background.update(small)
-        return relevance_features(small, background)
+        return "unchanged" if differs < self._config.threshold else "changed"

@@ -279,17 +279,14 @@ class DeviceMachine(NodeMachine):
         return self._decide(task, event.at_s)
 
     def _skip(self, task: DeviceTask, last: StreamAnswer | None, at_s: float) -> list[Instruction]:
-        """Answer a skipped frame: an unchanged one like the `last` processed frame, an irrelevant one without a prediction."""
-        assert task.filter_result is not None
-        unchanged = task.filter_result.reason == "unchanged"
-        task.reused, task.reused_at = "filter-unchanged" if unchanged else "filter-irrelevant", self.identity.tier
-        answer = last if unchanged else None
+        """Answer an unchanged frame like the `last` processed one."""
+        assert last is not None, "a frame is unchanged only after one with an answer"
+        task.reused = "filter-unchanged"
+        task.reused_at = self.identity.tier
         del self._tasks[task.request_id]
         self.counters["results"] += 1
-        if answer is None:
-            return [self._outcome(task, "ok", "", at_s)]
-        task.exit = answer.exit
-        return [self._outcome(task, "ok", "", at_s, prediction=answer.prediction, confidence=answer.confidence)]
+        task.exit = last.exit
+        return [self._outcome(task, "ok", "", at_s, prediction=last.prediction, confidence=last.confidence)]
 
     def _reuse_counters(self) -> dict[str, int]:
         return {**super()._reuse_counters(), **(self._streams.counters() if self._streams is not None else {})}

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.runtime.inference.filter import FilterConfig, FilterResult, RelevanceModel, StreamFilter
+from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
 
 MAX_STREAMS = 256
 """Most streams, because names come from clients. The one that has been silent for longest is removed first."""
@@ -34,8 +34,9 @@ class StreamName(NamedTuple):
 class Streams:
     """The frame filters of a device, one for each stream."""
 
-    def __init__(self, config: FilterConfig, relevance: RelevanceModel | None = None, max_streams: int = MAX_STREAMS) -> None:
-        self.config, self._relevance, self._max_streams = config, relevance, max_streams
+    def __init__(self, config: FilterConfig, max_streams: int = MAX_STREAMS) -> None:
+        self.config = config
+        self._max_streams = max_streams
         self._filters: OrderedDict[StreamName, StreamFilter[StreamAnswer]] = OrderedDict()
         self._counts: Counter[str] = Counter()
 
@@ -64,7 +65,7 @@ class Streams:
 
     def _filter(self, name: StreamName) -> StreamFilter[StreamAnswer]:
         if name not in self._filters:
-            self._filters[name] = StreamFilter(self.config, self._relevance)
+            self._filters[name] = StreamFilter(self.config)
             if len(self._filters) > self._max_streams:
                 self._filters.popitem(last=False)
         self._filters.move_to_end(name)

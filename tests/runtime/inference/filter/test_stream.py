@@ -9,10 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.filter import FilterConfig, FilterResult, RelevanceModel, StreamFilter
-from drlctl.runtime.inference.filter.difference import Background, blocked, mean
-from drlctl.runtime.inference.filter.relevance import RelevanceCard
-from drlctl.runtime.inference.logistic import Logistic
+from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
+from drlctl.runtime.inference.filter.difference import blocked, mean
 
 
 def frame(level: int) -> np.ndarray:
@@ -91,40 +89,6 @@ def test_skipped_frames_are_like_a_young_processed_one(steps: list[tuple[int, fl
             assert at_s - filter_.answer[1] < max_age_s
         else:
             filter_.processed(result, (level, at_s))
-
-
-def only_change_matters(threshold: float) -> RelevanceModel:
-    """A relevance model that depends only on the share of changed cells."""
-    weights = np.array([0.0, 0.0, 0.0, 0.0, 0.0, 20.0])
-    model = Logistic(mean=np.zeros(6), scale=np.ones(6), weights=weights, bias=-5.0)
-    return RelevanceModel(card=RelevanceCard(threshold=threshold), model=model)
-
-
-def test_frames_without_interest_are_dropped() -> None:
-    """A changed frame is dropped if the model finds it irrelevant."""
-    filter_: StreamFilter[str] = StreamFilter(FilterConfig(threshold=1.0, max_age_s=9.0), only_change_matters(0.5))
-    half = frame(100)
-    half[..., :8] = 200
-    for at_s in (0.0, 0.1, 0.2):
-        run(filter_, frame(100), at_s, "nothing")
-    assert [filter_.check(picture, 0.3).reason for picture in (frame(102), half)] == ["irrelevant", "changed"]
-
-
-def test_a_stale_reference_runs_whatever_relevance_says() -> None:
-    """A frame is processed after the maximum age, even if the model finds it irrelevant."""
-    filter_: StreamFilter[str] = StreamFilter(FilterConfig(threshold=1.0, max_age_s=1.0), only_change_matters(1.0))
-    run(filter_, frame(100), 0.0, "nothing")
-    assert filter_.check(frame(150), 0.5).reason == "irrelevant"
-    assert filter_.check(frame(150), 1.0).reason == "stale"
-
-
-def test_background_is_the_mean_until_it_forgets() -> None:
-    """The background is the mean of the first 20 frames, and then a moving average."""
-    background = Background()
-    for level in range(20):
-        average = background.update(np.array([[float(level)]]))
-    assert average == pytest.approx(np.array([[9.5]]))
-    assert background.update(np.array([[109.5]])) == pytest.approx(np.array([[14.5]]))
 
 
 @pytest.mark.parametrize("wrong", [{"threshold": -1.0}, {"max_age_s": 0.0}, {"side": 0}, {"threshold": float("nan")}, {"measure": "x"}])

@@ -5,11 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.inference.filter.relevance import RELEVANCE_FEATURES, RelevanceCard, RelevanceModel
-from drlctl.runtime.inference.logistic import Logistic
 from drlctl.runtime.protocol.reuse.streams import StreamAnswer, StreamName, Streams
-from tests.runtime.protocol_helpers import decision, runs
-from tests.runtime.reuse_helpers import ask, caching_device, compute_on_device, outcome_of, picture, settle
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
 ANSWER = StreamAnswer(prediction=1, confidence=0.5, exit=0)
@@ -46,17 +42,3 @@ def test_the_stream_that_was_silent_for_longest_is_forgotten_first() -> None:
     streams.check(named("c"), FRAME, 1.0)
     assert streams.answer(named("a")) == ANSWER
     assert streams.check(named("b"), FRAME, 2.0).reason == "first"
-
-
-def test_a_frame_of_no_interest_is_answered_with_no_class() -> None:
-    """An irrelevant frame succeeds without a prediction."""
-    num_features = len(RELEVANCE_FEATURES)
-    never = Logistic(mean=np.zeros(num_features), scale=np.ones(num_features), weights=np.zeros(num_features), bias=-50.0)
-    model = RelevanceModel(card=RelevanceCard(threshold=0.5), model=never)
-    device = caching_device(None, filter=CONFIG, relevance=model)
-    assert compute_on_device(device, 1, 1.0, picture(0), stream="door").reused == "no"
-    out = settle(device, ask(2, 2.0, picture(200), decision((3, 3)), stream="door"))
-    outcome = outcome_of(out)
-    assert (outcome.status, outcome.reused, outcome.prediction, outcome.exit) == ("ok", "filter-irrelevant", None, None)
-    assert runs(out) == []
-    assert outcome_of(settle(device, ask(3, 3.0, picture(0), decision((3, 3)), stream="door"))).reused == "filter-unchanged"
