@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from drlctl.commands import adapt as learn
 from drlctl.commands import (
     demo,
     doctor,
@@ -18,7 +19,6 @@ from drlctl.commands import (
     fit,
     infer,
     keys,
-    learn,
     levels,
     models,
     move,

@@ -12,7 +12,7 @@ from drlctl.console.completion import complete_bundle
 
 if TYPE_CHECKING:
     from drlctl.serving.controller.recorder import Recorded
-    from drlctl.workflows.training.learning import Learner
+    from drlctl.workflows.training.adapting import Learner
 
 PERIOD_S = 2.0
 """Time between two looks at the recorded requests."""
@@ -58,7 +58,7 @@ def command(
         os.environ["DRLCTL_KEYS"] = str(keys)  # training would else read this user's key, which a sandbox may hide
     require("train")
     from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.training.learning import Learner, Schedule
+    from drlctl.workflows.training.adapting import Learner, Schedule
 
     learner = Learner(ensure_pair(chosen, trained.manifest.cost_model.model, profile), trained, learning, key, n_timesteps)
     recorded, schedule = read_recorded(learning, requests), Schedule(requests, every)

@@ -21,7 +21,7 @@ from drlctl.serving.controller import recorder
 from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
 from drlctl.system.status import status_of
 from drlctl.workflows.profiles.refit import mean_rate_per_s, refit
-from drlctl.workflows.training.learning import Learner, Schedule
+from drlctl.workflows.training.adapting import Learner, Schedule
 from tests.drlctl.processes import asker, daemon, until
 from tests.drlctl.serving.world import RATE_BYTES_PER_S, World, make_pair, rule_bundle, supervised, true_model
 
