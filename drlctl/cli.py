@@ -11,8 +11,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from drlctl.commands import adapt as learn
 from drlctl.commands import (
+    adapt,
     demo,
     doctor,
     evaluate,
@@ -40,7 +40,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 
 GROUPS = {
     "Start here": (demo, doctor),
-    "Train": (profile, train, learn, fit),
+    "Train": (profile, train, adapt, fit),
     "Deploy": (up, node, serve, infer, status, move, keys),
     "Evaluate": (evaluate, report, replay, techniques, levels, video),
     "Models": (models,),

@@ -1,4 +1,4 @@
-"""`drlctl learn`."""
+"""`drlctl adapt`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def command(
     once: Annotated[bool, typer.Option("--once", help="Make one update now, and stop.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Adapt the policy of a running controller to what it meets.
+    """Adapt a running controller's policy to drift.
 
     When drift lasts, the learner fits the simulator to the recorded requests, trains the policy further, and offers it.  The controller
     tests it in the shadow and on real requests, and keeps it unless it costs more.  The learner has the lowest priority, and runs

@@ -43,7 +43,7 @@ def command(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Train a neural network on the nodes, with their data.
+    """Train a neural network on the data of the nodes.
 
     Training is federated, hierarchical, centralised, by gossip, split, or local.  The command starts a cloud, edges and a device per client
     as processes, each with its own data, and counts the bytes that cross the scenario's links.  Nodes save their state, so --resume

@@ -25,7 +25,7 @@ from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, run_cli
 
 COMMANDS = (
-    "demo", "doctor", "profile", "train", "learn", "fit", "up", "node", "serve", "infer", "status", "move", "keys", "evaluate",
+    "demo", "doctor", "profile", "train", "adapt", "fit", "up", "node", "serve", "infer", "status", "move", "keys", "evaluate",
     "report", "replay", "techniques", "levels", "video", "models",
 )  # fmt: skip
 

@@ -22,7 +22,7 @@ def check_newest(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> Non
     """Raise InvalidBundle if a controller has used a newer bundle for this model."""
     newest, made_at = _read(keys).get(_entry(bundle, of_learner), ""), bundle.manifest.provenance.created_at
     if made_at < newest:
-        fix = "`drlctl learn` makes a new one" if of_learner else "`drlctl serve --older` accepts it"
+        fix = "`drlctl adapt` makes a new one" if of_learner else "`drlctl serve --older` accepts it"
         raise InvalidBundle(f"the bundle is from {made_at or 'an unknown time'}, and one from {newest} was in use: {fix}")
 
 
