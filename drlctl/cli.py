@@ -19,19 +19,16 @@ from drlctl.commands import (
     fit,
     infer,
     keys,
-    levels,
     models,
     move,
     node,
     profile,
-    replay,
     report,
     serve,
     status,
-    techniques,
+    study,
     train,
     up,
-    video,
 )
 from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm
 from drlctl.console.exit_codes import report as report_error
@@ -42,7 +39,7 @@ GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, adapt, fit),
     "Deploy": (up, node, serve, infer, status, move, keys),
-    "Evaluate": (evaluate, report, replay, techniques, levels, video),
+    "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }
 """Heading in `drlctl --help` -> modules of its commands."""

@@ -10,3 +10,8 @@ Progress = Callable[[str, float], None]
 
 def silent(step: str, share: float) -> None:
     """A progress callback that does nothing."""
+
+
+def between(progress: Progress, start: float, stop: float) -> Progress:
+    """The progress of a part that goes from the share `start` to the share `stop` of the whole."""
+    return lambda step, share: progress(step, start + share * (stop - start))

@@ -4,13 +4,27 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
     from drlctl.runtime.messages import FitJob
+
+ClientsOption = Annotated[
+    int | None, typer.Option(min=1, help="Number of clients, each a device with its own data [default: the scenario's].")
+]
+RoundsOption = Annotated[int | None, typer.Option(min=1, help="Number of training rounds [default: the scenario's].")]
+TauOption = Annotated[
+    str, typer.Option(help="Local steps per round: a number, or adaptive (Wang et al., JSAC 2019) [default: the scenario's].")
+]
+DataOption = Annotated[
+    str, typer.Option(help="Data: digits, a folder of IDX or CIFAR files or pictures, or sensors:ARCHIVE [default: the scenario's].")
+]
+JobSeedOption = Annotated[
+    int | None, typer.Option(min=0, help="Seed of the first weights, the partition and the minibatches [default: the scenario's].")
+]
 
 MINIBATCH_SEEDS = 1000
 """Distance between the minibatch seeds of two jobs; each client adds its number."""
@@ -32,10 +46,10 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 }
 """Key -> the setting that it needs, and whether a job has it."""
 
-NOT_WHERE_IT_RUNS = frozenset({"clients", "compare", "out", "name"})
+NOT_WHERE_IT_RUNS = frozenset({"clients", "out", "name"})
 """Options that the running system has settled already."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
-"""Keys that differ between the jobs of a comparison."""
+"""Keys that differ between the jobs of `drlctl study fit`."""
 
 
 def as_settings(
@@ -99,9 +113,6 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
         refuse_beside("--running", "the running system has one client, and no run folder is written", settled)
     elif "state" in given:
         raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
-    if "compare" in given:
-        varied = [*_spelt({"architecture"}.intersection(given)), *keys_below(settings, NOT_TO_COMPARE)]
-        refuse_beside("--compare", "it runs every architecture and technique, each with its own settings", varied)
 
 
 def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from drlctl.experiments.output.terminal import print_lines, wrapped
+from drlctl.experiments.output.report import Report
+from drlctl.experiments.output.terminal import print_lines, print_report, wrapped
 from drlctl.runtime.files import encode_json
 from drlctl.runtime.text import printable
 
@@ -28,6 +29,14 @@ def print_json(value: object) -> None:
     lines = encode_json(value).decode().split("\n")
     sys.stdout.write("\n".join(map(printable, lines)))
     sys.stdout.flush()
+
+
+def show(value: object, report: Report, *, wide: bool, as_json: bool) -> None:
+    """Print the results of a command: `value` if `as_json`, else their report."""
+    if as_json:
+        print_json(value)
+    else:
+        print_report(report, wide=wide)
 
 
 def print_line(value: object) -> None:

@@ -17,6 +17,7 @@ from drlctl.runtime.messages import TIERS
 from drlctl.runtime.text import printable
 
 PLACES: dict[str, tuple[str, ...]] = {
+    "accuracy_range": ("low", "high"),
     "cost_ci95": ("low", "high"),
     "cuts": ("device", "edge"),
     "handover_bytes": ("there", "back"),
@@ -63,7 +64,7 @@ def _flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
             yield from _flat(each, f"{path}.{name}" if path else name)
     elif isinstance(value, list | tuple):
         names = PLACES.get(path.rpartition(".")[2], OTHER_PLACES.get(len(value), ()))
-        if len(names) == len(value) and not any(isinstance(each, Mapping) for each in value):
+        if len(names) == len(value) and not any(isinstance(each, Mapping | str) for each in value):
             yield from ((f"{path}.{name}", each) for name, each in zip(names, value, strict=True))
     elif value is not None:
         yield path, value

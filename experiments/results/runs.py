@@ -1,4 +1,4 @@
-"""Run folders: `runs/<name>/`, one per evaluation or training job.
+"""Run folders: `runs/<name>/`, one per evaluation, study or training job.
 
 run.json                command, seeds, versions and time
 scenario.toml           the scenario with all defaults
@@ -9,7 +9,8 @@ training/               the training of the learned policy, if it was trained in
 jobs.json               the training jobs of `drlctl fit`, in order
 rounds.jsonl, nodes/    of training jobs: one line per round, and the state of each node
 summary.json            all figures, computed from the records
-tables/                 the records and the summary as CSV, and the table of policies as LaTeX
+STUDY.json              the results of the studies `techniques`, `video` and `replay`, in place of summary.json
+tables/                 the numbers as CSV, and the tables as LaTeX
 report.html, plots/     the report and its figures as PNG, PDF and SVG
 """
 
@@ -19,6 +20,7 @@ import contextlib
 import platform
 import re
 import shlex
+import sys
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from importlib import metadata
@@ -91,9 +93,9 @@ class RunFolder:
 
 def create_run(
     root: Path,
-    scenario: Scenario,
+    scenario: Scenario | str,
     *,
-    command: Sequence[str],
+    command: Sequence[str] = (),
     seeds: Sequence[int],
     learned: str | None = None,
     reference: str | None = None,
@@ -101,18 +103,19 @@ def create_run(
     now: datetime | None = None,
     nodes: Sequence[str] = (),
 ) -> RunFolder:
-    """Create a run folder below `root` with run.json and scenario.toml.  `scenario` is the evaluated one.
+    """Create a run folder below `root` with run.json and scenario.toml.  `scenario` is the evaluated one, or only a name.
 
-    The default name has the scenario and the time.  Raises InvalidInput for a name that exists or is not allowed, and for seeds that
-    are missing or repeated; OSError if the folder cannot be written.
+    The default command is that of this process.  The default name has the scenario and the time.  Raises InvalidInput for a name that
+    exists or is not allowed, and for seeds that are missing or repeated; OSError if the folder cannot be written.
     """
     if not seeds or len(set(seeds)) != len(seeds):
         raise InvalidInput(f"a run needs at least one seed and no seed twice, got {list(seeds)}")
     now = now or datetime.now(UTC)
-    folder = _claim(root, name, f"{_safe(scenario.name)}-{now:%Y%m%d-%H%M%S}")
+    subject = scenario if isinstance(scenario, str) else scenario.name
+    folder = _claim(root, name, f"{_safe(subject)}-{now:%Y%m%d-%H%M%S}")
     info = RunInfo(
         name=folder.path.name,
-        command=shlex.join(command),
+        command=shlex.join(command or ["drlctl", *sys.argv[1:]]),
         seed=seeds[0],
         seeds=tuple(seeds),
         created_at=now.isoformat(timespec="seconds"),
@@ -122,7 +125,8 @@ def create_run(
         nodes=tuple(nodes),
     )
     write_json(folder.info, info)
-    write_atomically(folder.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())
+    if isinstance(scenario, Scenario):
+        write_atomically(folder.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())
     return folder
 
 

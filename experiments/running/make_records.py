@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -34,6 +35,15 @@ class RecordSources(msgspec.Struct, frozen=True, kw_only=True):
     """A simulator of the same scenario that replays live decisions."""
 
 
+_OF_OUTCOME = tuple(name for name in Outcome.__struct_fields__ if name in Record.__struct_fields__)
+
+
+def record_of(outcome: Outcome, terms: dict[str, float], **fields: Any) -> Record:
+    """The record with the terms of the cost and these fields.  Its other fields are those of the outcome with the same name."""
+    copied = {name: getattr(outcome, name) for name in _OF_OUTCOME}
+    return Record(cost=sum(terms.values()), cost_terms=terms, **(copied | fields))
+
+
 class Annotator:
     """Converts the episodes of one run to records."""
 
@@ -61,44 +71,25 @@ class Annotator:
         if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
             terms[TRAINING_TERM] = job_price(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
         exit_ends = self._sources.exit_ends
-        return Record(
+        return record_of(
+            outcome,
+            terms,
             run=self._run,
             scenario=self._scenario.name,
             system=self._system,
             policy=episode.policy,
             seed=episode.seed,
-            request_id=outcome.request_id,
             arrival_s=float(requests.arrival_s[outcome.request_id]),
             example=int(requests.example[outcome.request_id]) if self._sources.num_examples else None,
-            status=outcome.status,
-            message=outcome.message,
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
             placement=placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
             decision_s=self._decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
-            latency_s=outcome.latency_s,
-            deadline_s=outcome.deadline_s,
-            breakdown=outcome.breakdown,
             predicted_latency_s=self._forecast(choice, decision) if computed_as_decided(outcome) else None,
             simulated_latency_s=simulated.latency_s if simulated is not None and simulated.status == "ok" else None,
             simulated_status=simulated.status if simulated is not None else None,
-            exit=outcome.exit,
-            prediction=outcome.prediction,
-            confidence=outcome.confidence,
-            correct=outcome.correct,
-            energy_joules=outcome.energy_joules,
-            link_bytes=outcome.link_bytes,
-            down_bytes=outcome.down_bytes,
-            leakage=outcome.leakage,
-            memory_bytes=outcome.memory_bytes,
-            cost=sum(terms.values()),
-            cost_terms=terms,
-            reused=outcome.reused,
-            reused_at=outcome.reused_at,
-            handed_over=outcome.handed_over,
-            handover_bytes=outcome.handover_bytes,
             job=episode.job,
         )
 

@@ -26,7 +26,7 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli
 
 COMMANDS = (
     "demo", "doctor", "profile", "train", "adapt", "fit", "up", "node", "serve", "infer", "status", "move", "keys", "evaluate",
-    "report", "replay", "techniques", "levels", "video", "models",
+    "report", "study", "models",
 )  # fmt: skip
 
 
@@ -101,7 +101,7 @@ CASES = {
     "bad address": (78, ("serve", "{bundle}", "--listen", "nonsense")),
     "bad port": (78, ("serve", "{bundle}", "--listen", "tcp://127.0.0.1:80000")),
     "bad port, node": (78, ("node", "--tier", "cloud", "--listen", "tcp://127.0.0.1:80000")),
-    "unknown technique": (65, ("techniques", "--technique", "erly exit")),
+    "unknown technique": (65, ("study", "techniques", "--technique", "erly exit")),
     "unknown architecture": (78, ("fit", "--architecture", "federatd")),
     "unknown compressor": (78, ("fit", "--set", "fit.compressor=qsgd9")),
     "open to others": (78, ("serve", "{bundle}", "--listen", "tcp://0.0.0.0:*")),
@@ -149,7 +149,10 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
     ("arguments", "said"),
     [
         (("up", "celular"), "unknown scenario 'celular'; did you mean 'cellular'? There is calm, cellular, "),
-        (("techniques", "--technique", "erly exit"), "unknown technique 'erly exit'; did you mean 'early exit'? There is partition, "),
+        (
+            ("study", "techniques", "--technique", "erly exit"),
+            "unknown technique 'erly exit'; did you mean 'early exit'? There is partition, ",
+        ),
         (("fit", "--architecture", "federatd"), "did you mean 'federated'? (allowed: "),
         (("fit", "--set", "fit.aggregator=fedavgg"), "did you mean 'fedavg'? There is "),
         (("models", "show", "digits"), "did you mean 'digits-cnn'? There is "),

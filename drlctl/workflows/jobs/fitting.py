@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -35,7 +34,13 @@ OnUnfinished = Callable[[FitRun], None]
 
 
 def fit(
-    scenario: Scenario, jobs: Sequence[FitJob], *, root: Path, run_name: str | None, progress: Progress, on_unfinished: OnUnfinished
+    scenario: Scenario,
+    jobs: Sequence[FitJob],
+    *,
+    root: Path,
+    run_name: str | None,
+    progress: Progress,
+    on_unfinished: OnUnfinished = lambda _: None,
 ) -> FitRun:
     """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them one after another.
 
@@ -45,7 +50,7 @@ def fit(
     if len({job.data.num_clients for job in jobs}) != 1:
         raise InvalidConfig("jobs on the same nodes need the same number of clients")
     check_jobs(jobs)
-    folder = create_run(root, scenario, command=["drlctl", *sys.argv[1:]], seeds=[jobs[0].seed], name=run_name)
+    folder = create_run(root, scenario, seeds=[jobs[0].seed], name=run_name)
     return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
 
 

@@ -7,7 +7,7 @@ from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 
@@ -16,7 +16,7 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
     """Let all nodes train for one step, so that the first job of a comparison does not pay for loading torch.  Raises as `run_job`."""
     data = DataSpec(num_clients=num_clients, partition="iid")
     job = FitJob(name="warm-up", architecture="hierarchical", data=data, rounds=1, edge_rounds=1, tau=TauSpec(tau=1))
-    run_job(nodes, job, lambda text, _: progress(text, 0.0))
+    run_job(nodes, job, between(progress, 0.0, 0.0))
 
 
 def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) -> None:
@@ -27,7 +27,7 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) ->
     jobs = ledger.remaining
     for index, job in enumerate(jobs):
         try:
-            records = run_job(nodes, job, part_of(progress, index, len(jobs)))
+            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)))
         except (InvalidInput, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise
@@ -67,11 +67,6 @@ def raise_if_node_ended(nodes: RunningNodes, failure: DrlctlError) -> None:
         nodes.check()
     except SystemFailure as ended:
         raise SystemFailure(f"{ended}; so {failure}") from failure
-
-
-def part_of(progress: Progress, index: int, count: int) -> Progress:
-    """The progress of one of several jobs as a share of all jobs."""
-    return lambda text, share: progress(text, (index + share) / count)
 
 
 def round_line(job: FitJob, record: RoundRecord) -> str:

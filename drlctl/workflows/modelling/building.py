@@ -18,13 +18,10 @@ from drlctl.runtime.models.added.description import Setting, describe
 from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.building.memory_use import loaded_bytes
 from drlctl.runtime.models.registry import add_folder, find_spec, names
-from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
-from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, AddOptions, BuildOptions, default_name
+from drlctl.runtime.models.spec.variant_names import AddOptions, BuildOptions
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.progress import Progress
 
-DEFAULT_ARCHITECTURE = "resnet-small"
-"""The default architecture for the user's own data.  It takes small pictures with any number of channels, and has early exits."""
 _NEVER_COMPARED = "an earlier drlctl built it without comparing it with the untouched model; add it again to have that checked"
 
 
@@ -107,55 +104,6 @@ def add_model(target: str, options: AddOptions, progress: Progress) -> Built:
 
     import_from_here()
     return _build(add_spec(target, options), progress)
-
-
-def choose_model(data: str, model: str, options: BuildOptions, progress: Progress) -> str:
-    """Name of a built model: `model` as it is, or with `data` the architecture `model` trained on that; "" for neither.
-
-    A model that was trained before on the same data with the same code is used again, unless `options` are given.  Without options the
-    model gets every variant that the architecture allows, except `robust`, which is for photographs, and `narrow`, which is for privacy.
-    Raises like `build_model`; InvalidConfig for options without data.
-    """
-    import_from_here()
-    if not data:
-        if options != BuildOptions():
-            raise InvalidConfig("--variants and --epochs have an effect only with --data")
-        if model:
-            ensure_model(model, progress=progress)
-        return model
-    target = model or DEFAULT_ARCHITECTURE
-    name = default_name(target, data)
-    if options == BuildOptions() and name in names() and is_made_for(find_spec(name), data) and is_made_of(find_spec(name), target):
-        ensure_model(name, progress=progress)
-        return name
-    return build_model(target, data, options if options.variants else _with_all_forms(target, options), progress).name
-
-
-def is_made_for(spec: ModelSpec, data: str) -> bool:
-    """Whether the model was trained on these data; the files of a folder must be the same."""
-    if not spec.data_sha256:
-        return spec.dataset == data
-    return spec.dataset == str(Path(data).resolve()) and spec.data_sha256 == hash_data(Path(data))
-
-
-def is_made_of(spec: ModelSpec, target: str) -> bool:
-    """Whether its network is the zoo's `target`, or that of the factory `package.module:factory` as it is now.  Raises InvalidModel."""
-    if target in ZOO:
-        return spec.factory == ZOO[target].factory
-    return spec.factory == target and spec.code_sha256 == hash_factory(target)
-
-
-def _with_all_forms(target: str, options: BuildOptions) -> BuildOptions:
-    require("train")
-    from drlctl.runtime.models.networks.factories import taken_arguments
-
-    import_from_here()
-    factory = ZOO[target].factory if target in ZOO else target
-    left_out = {"robust", "narrow"}
-    if ":" not in factory or not taken_arguments(factory, {"width": 1.0}):
-        left_out.add("slim")
-    variants = tuple(name for name in (*GRAPH_NAMES, *FORM_NAMES[1:]) if name not in left_out)
-    return msgspec.structs.replace(options, variants=variants)
 
 
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:

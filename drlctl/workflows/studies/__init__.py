@@ -1,1 +1,1 @@
-"""Run the studies that need live nodes."""
+"""Run the studies of `drlctl study`, each into a run folder."""

@@ -1,4 +1,4 @@
-"""`drlctl techniques` as a function: measure each technique, off and on, on the same live requests.
+"""`drlctl study techniques` as a function: measure each technique, off and on, on the same live requests.
 
 The speed of the host drifts, so both settings of a technique take turns in blocks: short episodes, each with its own seed.  The first
 setting alternates too.  A technique that is a setting of nodes needs two sets of nodes, which run at the same time.
@@ -7,25 +7,31 @@ setting alternates too.  A technique that is a setting of nodes needs two sets o
 from __future__ import annotations
 
 import contextlib
-import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
 
 from drlctl.agents.heuristics.selection import Static
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.live.system import LiveSystem, launch_live
+from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario, Techniques
-from drlctl.experiments.results.records import RecordWriter
+from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import EpisodeProgress, EpisodeRunner, Evaluation, ShowEpisode, Turn, for_evaluation, run_turns
-from drlctl.experiments.studies.techniques.effects import Effect, effects
+from drlctl.experiments.running.evaluate import (
+    EpisodeFailure,
+    EpisodeRunner,
+    Evaluation,
+    Turn,
+    for_evaluation,
+    run_turns,
+)
+from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, effects
 from drlctl.experiments.studies.techniques.trials import Technique, Trial, all_techniques, technique_names
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, between
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.workflows.comparison.evaluation import episode_progress, with_evaluation
 from drlctl.workflows.comparison.matchup import SPLIT, record_sources
@@ -34,14 +40,16 @@ from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 
 CODECS = ("identity", "fp16", "int8", "int8+zstd", "topk10", "identity+zstd", "identity+lz4")
 """Codecs that are measured if the scenario lists none."""
-EFFECTS_NAME = "techniques.json"
 DECISION_BUDGET_S = 0.2
 """Decisions are fixed here, so the device waits long for them: on a busy host a late one must not be replaced by the fallback's."""
-NUM_BLOCKS, SHORTEST_BLOCK = 6, 20
+NUM_BLOCKS = 6
+SHORTEST_BLOCK = 20
 """The requests of a scenario's evaluation are divided into `NUM_BLOCKS`, of at least `SHORTEST_BLOCK` requests."""
+PROFILE_SHARE = 0.2
+"""Share of profiling in the progress."""
 
 
-def show_techniques(
+def run_techniques(
     scenario: Scenario,
     *,
     names: tuple[str, ...] = (),
@@ -57,26 +65,25 @@ def show_techniques(
     `Effect.lost`.  Raises InvalidInput for an unknown name and for a technique without a block both off and on, and what `profile_nodes`
     and `create_run` raise.
     """
-    check_names(names, scenario)
+    _check_names(names, technique_names(show_model(scenario.model).variants, _codecs(scenario)), "technique")
     shown = with_all_techniques(in_blocks(scenario), names)
     evaluated = for_evaluation(with_evaluation(shown, seeds, num_requests))
     with started_nodes(evaluated) as nodes:
-        profile, _ = profile_nodes(evaluated, nodes, lambda text, share: progress(text, share * 0.2))
-    chosen = _chosen(all_techniques(evaluated, build_cost_model(profile, evaluated)), names)
-    folder = create_run(root, evaluated, command=["drlctl", *sys.argv[1:]], seeds=evaluated.evaluation.seeds, learned=None, name=run_name)
-    save_profile(profile, folder.path / "profile.json")
-    outcome = _run_all(chosen, profile, folder, episode_progress(lambda text, share: progress(text, 0.2 + share * 0.8)))
-    found = effects(chosen, outcome.records, outcome.failures)
+        profile, _ = profile_nodes(evaluated, nodes, between(progress, 0.0, PROFILE_SHARE))
+    known = {technique.name: technique for technique in all_techniques(evaluated, build_cost_model(profile, evaluated))}
+    _check_names(names, known, "technique of this model")
+    chosen = [known[name] for name in names or known]
+    folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, name=run_name)
+    save_profile(profile, folder.profile)
+    found = _measure(chosen, profile, folder, between(progress, PROFILE_SHARE, 1.0))
     write_json(folder.path / EFFECTS_NAME, found)
     return folder, found
 
 
-def check_names(names: Iterable[str], scenario: Scenario) -> None:
-    """Raise InvalidInput for a technique that the scenario's model and codecs cannot have."""
-    known = technique_names(show_model(scenario.model).variants, _codecs(scenario))
+def _check_names(names: Iterable[str], known: Collection[str], what: str) -> None:
     for name in names:
         if name not in known:
-            raise InvalidInput(unknown_name("technique", name, known))
+            raise InvalidInput(unknown_name(what, name, known))
 
 
 def _codecs(scenario: Scenario) -> tuple[str, ...]:
@@ -110,57 +117,38 @@ def with_all_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
     return msgspec.structs.replace(scenario, topology=topology, techniques=Techniques(codecs=codecs, picture_codecs=(), early_exit=True))
 
 
-def _run_all(techniques: tuple[Technique, ...], profile: Profile, folder: RunFolder, progress: ShowEpisode) -> Evaluation:
+def _measure(techniques: Sequence[Technique], profile: Profile, folder: RunFolder, progress: Progress) -> tuple[Effect, ...]:
     """Run all trials, in groups of techniques that need the same nodes."""
     groups: dict[bytes, list[Technique]] = {}
     for technique in techniques:
         groups.setdefault(msgspec.json.encode([technique.off.scenario, technique.on.scenario]), []).append(technique)
-    evaluated = Evaluation(records=(), failures=())
+    records: list[Record] = []
+    failures: list[EpisodeFailure] = []
+    done = 0.0
     with RecordWriter(folder.records) as writer:
         for group in groups.values():
-            shown = _part(progress, len(evaluated.records), len(techniques), group)
-            more = _run_group(group, profile, folder.path.name, writer, shown)
-            evaluated = Evaluation(records=evaluated.records + more.records, failures=evaluated.failures + more.failures)
-    return evaluated
+            share = len(group) / len(techniques)
+            evaluation = _run_group(group, profile, folder.path.name, writer, between(progress, done, done + share))
+            records += evaluation.records
+            failures += evaluation.failures
+            done += share
+    return effects(techniques, records, failures)
 
 
-def _run_group(group: list[Technique], profile: Profile, run: str, writer: RecordWriter, progress: ShowEpisode) -> Evaluation:
+def _run_group(group: list[Technique], profile: Profile, run: str, writer: RecordWriter, progress: Progress) -> Evaluation:
     """Measure techniques whose scenarios are the same two, or one."""
+    off = group[0].off.scenario
+    on = group[0].on.scenario
     with contextlib.ExitStack() as stack:
-        runners: dict[bytes, EpisodeRunner] = {}
-        for scenario in (group[0].off.scenario, group[0].on.scenario):
-            key = msgspec.json.encode(scenario)
-            if key not in runners:
-                runners[key] = stack.enter_context(_runner(scenario, profile, run))
+        off_runner = stack.enter_context(_runner(off, profile, run))
+        on_runner = off_runner if on == off else stack.enter_context(_runner(on, profile, run))
         turns = [
-            Turn(runners[msgspec.json.encode(trial.scenario)], name, Static(name, trial.decision), (seed,))
-            for seed, name, trial in in_turns(group, group[0].off.scenario.evaluation.seeds)
+            Turn(off_runner if trial.scenario == off else on_runner, name, Static(name, trial.decision), (seed,))
+            for seed, name, trial in in_turns(group, off.evaluation.seeds)
         ]
-        return run_turns(turns, keep_awake=group[0].off.scenario.evaluation.keep_awake, writer=writer, progress=progress)
+        return run_turns(turns, keep_awake=off.evaluation.keep_awake, writer=writer, progress=episode_progress(progress))
 
 
 def _runner(scenario: Scenario, profile: Profile, run: str) -> EpisodeRunner:
     sources = record_sources(scenario, profile, build_cost_model(profile, scenario))
-    return EpisodeRunner(scenario, _launcher(scenario, profile), run=run, sources=sources)
-
-
-def _launcher(scenario: Scenario, profile: Profile) -> Callable[[], LiveSystem]:
-    return lambda: launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY)
-
-
-def _part(progress: ShowEpisode, num_before: int, num_techniques: int, group: list[Technique]) -> ShowEpisode:
-    """The progress of one group as a share of all groups, after `num_before` records."""
-
-    def show(state: EpisodeProgress) -> None:
-        before, per_technique = num_before // state.num_requests, state.num_episodes // len(group)
-        progress(msgspec.structs.replace(state, episode=before + state.episode, num_episodes=num_techniques * per_technique))
-
-    return show
-
-
-def _chosen(every: tuple[Technique, ...], names: tuple[str, ...]) -> tuple[Technique, ...]:
-    known = {technique.name: technique for technique in every}
-    for name in names:
-        if name not in known:
-            raise InvalidInput(unknown_name("technique of this model", name, known))
-    return tuple(known[name] for name in names) if names else every
+    return EpisodeRunner(scenario, lambda: launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY), run=run, sources=sources)

@@ -7,13 +7,11 @@ unplayed ──add──► jobs            the job is finished
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TextIO
 
 import msgspec
 
-from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.summary import FitSummary, fit_grid, fit_legend, summarise_fit
+from drlctl.experiments.studies.fit.summary import FitSummary, summarise_fit
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import FitJob, RoundRecord
@@ -40,17 +38,25 @@ class FitRun(msgspec.Struct, frozen=True, kw_only=True):
     """Names of the jobs that have not started, or were interrupted."""
 
 
-def missing_jobs(run: FitRun) -> list[str]:
-    """A line for each job that failed, and one for those that did not finish."""
-    lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
-    return [*lines, f"not finished: {', '.join(run.unplayed)}"] if run.unplayed else lines
+class _Line(msgspec.Struct, frozen=True):
+    """A line of rounds.jsonl."""
+
+    job: str
+    record: RoundRecord
 
 
-def print_run(run: FitRun, file: TextIO | None = None, *, wide: bool = False) -> None:
-    """Print what is emulated, the table (all columns if `wide`), the jobs that are missing in it, and the legend."""
-    print_lines(run.emulated, file)
-    print_grid(fit_grid(run.jobs), file, wide=wide)
-    print_lines([*missing_jobs(run), "", *fit_legend()], file)
+def read_fit_run(folder: RunFolder) -> tuple[FitRun, dict[str, list[RoundRecord]]]:
+    """The summary, and the rounds of each job; both are empty for a new run.  Raises InvalidInput if the files are corrupt."""
+    if not folder.summary.exists():
+        return FitRun(folder="", emulated=(), jobs=()), {}
+    rounds: dict[str, list[RoundRecord]] = {}
+    try:
+        run = msgspec.json.decode(folder.summary.read_bytes(), type=FitRun)
+        for line in msgspec.json.Decoder(_Line).decode_lines(folder.rounds.read_bytes() if folder.rounds.exists() else b""):
+            rounds.setdefault(line.job, []).append(line.record)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+        raise InvalidInput(f"{folder.summary} or {folder.rounds.name} is corrupt: {exc}; remove both, and every job runs again") from exc
+    return run, rounds
 
 
 class FitLedger:
@@ -58,9 +64,11 @@ class FitLedger:
 
     def __init__(self, folder: RunFolder, jobs: Sequence[FitJob], emulated: Sequence[str]) -> None:
         """Read the state of the run.  Raises InvalidInput if its files are corrupt."""
-        self._folder, self._jobs, self._emulated = folder, tuple(jobs), tuple(emulated)
-        before, self._lines = _read(folder)
-        self._ended = {one.name: one for one in before.jobs if one.name in self._lines}
+        self._folder = folder
+        self._jobs = tuple(jobs)
+        self._emulated = tuple(emulated)
+        before, self._rounds = read_fit_run(folder)
+        self._ended = {one.name: one for one in before.jobs if one.name in self._rounds}
         self._left_out = {one.name: one for one in before.left_out}
 
     @property
@@ -83,33 +91,12 @@ class FitLedger:
     def add(self, job: FitJob, records: Sequence[RoundRecord]) -> None:
         """Add a finished job with at least one record.  Raises OSError."""
         self._ended[job.name] = summarise_fit(job, records)
-        self._lines[job.name] = [msgspec.json.encode({"job": job.name, "record": record}) for record in records]
-        ended = [line for each in self._jobs if each.name in self._ended for line in self._lines[each.name]]
-        write_atomically(self._folder.rounds, b"\n".join(ended) + b"\n")
-        self._write()
+        self._rounds[job.name] = list(records)
+        lines = [_Line(each.name, record) for each in self._jobs if each.name in self._ended for record in self._rounds[each.name]]
+        write_atomically(self._folder.rounds, msgspec.json.Encoder().encode_lines(lines))
+        write_json(self._folder.summary, self.run)
 
     def leave_out(self, job: FitJob, reason: str) -> None:
         """Leave out a job that was refused or failed.  Raises OSError."""
         self._left_out[job.name] = LeftOut(name=job.name, reason=reason)
-        self._write()
-
-    def _write(self) -> None:
         write_json(self._folder.summary, self.run)
-
-
-class _Line(msgspec.Struct, frozen=True):
-    job: str
-
-
-def _read(folder: RunFolder) -> tuple[FitRun, dict[str, list[bytes]]]:
-    """The summary, and the lines of rounds.jsonl by job; both are empty for a new run."""
-    if not folder.summary.exists():
-        return FitRun(folder="", emulated=(), jobs=()), {}
-    lines: dict[str, list[bytes]] = {}
-    try:
-        run = msgspec.json.decode(folder.summary.read_bytes(), type=FitRun)
-        for line in folder.rounds.read_bytes().splitlines() if folder.rounds.exists() else ():
-            lines.setdefault(msgspec.json.decode(line, type=_Line).job, []).append(line)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise InvalidInput(f"{folder.summary} or {folder.rounds.name} is corrupt: {exc}; remove both, and every job runs again") from exc
-    return run, lines

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.experiments.output.report import Grid
 from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
 
 NEAR_BEST = 0.99
@@ -154,56 +153,3 @@ def _reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
                 uplink_bytes=sum(one.up_bytes[0] + one.down_bytes[0] for one in past),
             )
     return None
-
-
-HEADER = (
-    "job", "accuracy", "s to target", "seconds", "uplink up kB", "energy J", "rounds", "tau", "compute s", "transfer s", "waiting s",
-    "uplink down kB", "wan up kB", "kB to target", "raw kB", "epsilon", "missing",
-)  # fmt: skip
-
-
-def fit_grid(summaries: Sequence[FitSummary]) -> Grid:
-    """A row for each job."""
-    return Grid(header=HEADER, rows=tuple(_row(one) for one in summaries))
-
-
-def fit_legend() -> tuple[str, ...]:
-    """The definitions of the columns of `fit_grid`."""
-    return (
-        "tau: local steps per round",
-        "to target: until the target accuracy, or, for a job without one,"
-        f" until {NEAR_BEST:.0%} of its best accuracy; kB to target: up and down",
-        "seconds: from the start of the job to the last weights, joining included, and evaluations where rounds waited for them",
-        "compute, transfer: of the slowest client of each round; waiting: the rest of the time until the last update arrived",
-        "kB: bytes of frames, all clients and rounds together; raw: examples that left their owner",
-        "energy: all devices, MODELLED; missing: answers that never arrived",
-        "(modelled air): the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates",
-    )
-
-
-def _label(one: FitSummary) -> str:
-    if one.air is not None:
-        return f"{one.name} (modelled air)"
-    return f"{one.name} (secure)" if one.secure_aggregation and "secure" not in one.name else one.name
-
-
-def _row(one: FitSummary) -> tuple[str, ...]:
-    return (
-        _label(one),
-        f"{one.accuracy:.1%}" if one.accuracy is not None else "",
-        f"{one.reached.seconds:.1f}" if one.reached is not None else "never",
-        f"{one.seconds:.1f}",
-        f"{one.uplink_up_bytes / 1e3:.1f}",
-        f"{one.device_joules:.1f}",
-        str(one.rounds),
-        one.tau,
-        f"{one.compute_s:.1f}",
-        f"{one.transfer_s:.1f}",
-        f"{one.waiting_s:.1f}",
-        f"{one.uplink_down_bytes / 1e3:.1f}",
-        f"{one.wan_up_bytes / 1e3:.1f}",
-        f"{one.reached.uplink_bytes / 1e3:.0f}" if one.reached is not None else "",
-        f"{one.raw_bytes / 1e3:.1f}",
-        f"{one.epsilon:.2f}" if one.epsilon is not None else "",
-        str(one.missing),
-    )

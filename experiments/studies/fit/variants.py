@@ -38,7 +38,7 @@ EDGES_BETWEEN = ("hierarchical", "split")
 
 def every_variant(base: FitJob) -> tuple[FitJob, ...]:
     """The base job as `federated`, then its variants.  All have the same number of local steps, so a job with tau 1 has more rounds."""
-    fixed = msgspec.structs.replace(_with_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
+    fixed = msgspec.structs.replace(base, tau=_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
         "federated, tau 1": {"tau": _tau(base, 1), "rounds": base.rounds * base.tau.tau},
@@ -107,7 +107,3 @@ def _with_root_part(base: FitJob) -> DataSpec:
 
 def _tau(base: FitJob, tau: int) -> Any:
     return msgspec.structs.replace(base.tau, rule="fixed", tau=tau)
-
-
-def _with_tau(base: FitJob, tau: int) -> FitJob:
-    return msgspec.structs.replace(base, tau=_tau(base, tau))

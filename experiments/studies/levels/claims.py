@@ -7,11 +7,12 @@ offloaded over a shorter path, so transmission is faster, privacy is better and 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal
 
 import msgspec
 
-from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
+from drlctl.experiments.studies.levels.measures import LevelSummary
 from drlctl.experiments.studies.levels.scale import LEVELS, goes_back
 
 COUNTED = frozenset(("offloaded_bytes", "num_links", "wan_bytes", "exposed"))
@@ -25,7 +26,7 @@ TIME_TOLERANCE: dict[Part, float] = {"training": 0.15, "inference": 0.05}
 up to 13 %, and medians over a hundred requests by less than 3 %."""
 
 
-Outcome = Literal["borne out", "only from end to end", "not borne out"]
+ClaimVerdict = Literal["borne out", "only from end to end", "not borne out"]
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +49,7 @@ CLAIMS = (
 )
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class LevelStep(msgspec.Struct, frozen=True, kw_only=True):
     """The change from one level to the next."""
 
     before: str
@@ -63,10 +64,10 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     claim: str
     quantity: str
     part: Part
-    verdict: Outcome
+    verdict: ClaimVerdict
     """`only from end to end`: borne out for the last level against the first, but not for every step between."""
-    ends: Step
-    breaches: tuple[Step, ...]
+    ends: LevelStep
+    breaches: tuple[LevelStep, ...]
     """Steps against the claim by more than the tolerance."""
     only_returns: bool
     """Whether all breaches are steps at which inference moves away from the device, as from level 3 to 4."""
@@ -76,23 +77,25 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 def find_all(summaries: Sequence[LevelSummary]) -> tuple[Finding, ...]:
     """The conclusions on every claim, for training and for inference; `summaries` start at the lowest level."""
     keys = [summary.key for summary in summaries]
+    return tuple(find(claim, part, keys, values_of(summaries, part, claim.quantity)) for claim in CLAIMS for part in PARTS)
 
-    def values(part: Part, claim: Claim) -> list[float]:
-        measures: list[Measures] = [getattr(summary, part) for summary in summaries]
-        return [float(getattr(one, claim.quantity)) for one in measures]
 
-    return tuple(find(claim, part, keys, values(part, claim)) for claim in CLAIMS for part in PARTS)
+def values_of(summaries: Sequence[LevelSummary], part: Part, quantity: str) -> list[float]:
+    """A field of `Measures` at each level; 0 where it is not known."""
+    return [float(getattr(getattr(summary, part), quantity) or 0.0) for summary in summaries]
 
 
 def find(claim: Claim, part: Part, keys: Sequence[str], values: Sequence[float]) -> Finding:
     """The conclusion on a claim from the values of at least two levels, lowest first."""
-    steps = [Step(before=keys[index], after=keys[index + 1], values=(values[index], values[index + 1])) for index in range(len(values) - 1)]
-    ends = Step(before=keys[0], after=keys[-1], values=(values[0], values[-1]))
+    steps = [
+        LevelStep(before=keys[index], after=keys[index + 1], values=(values[index], values[index + 1])) for index in range(len(values) - 1)
+    ]
+    ends = LevelStep(before=keys[0], after=keys[-1], values=(values[0], values[-1]))
     wanted = 1 if claim.rises else -1
-    share = tolerance(part, claim.quantity)
+    share = COUNT_TOLERANCE if claim.quantity in COUNTED else TIME_TOLERANCE[part]
     breaches = tuple(step for step in steps if direction(step, share) == -wanted)
     holds = direction(ends, share) == wanted
-    verdict: Outcome = "not borne out" if not holds else "only from end to end" if breaches else "borne out"
+    verdict: ClaimVerdict = "not borne out" if not holds else "only from end to end" if breaches else "borne out"
     return Finding(
         claim=claim.words,
         quantity=claim.quantity,
@@ -105,9 +108,9 @@ def find(claim: Claim, part: Part, keys: Sequence[str], values: Sequence[float])
     )
 
 
-def _sentence(claim: Claim, part: Part, ends: Step, breaches: Sequence[Step]) -> str:
+def _sentence(claim: Claim, part: Part, ends: LevelStep, breaches: Sequence[LevelStep]) -> str:
     """The first and the last value, and every step against the claim."""
-    shown = SHOWN[part, claim.quantity]
+    shown = partial(show, part, claim.quantity)
     first, last = ends.values
     sentence = f"{shown(first)} at {_title(ends.before)}, {shown(last)} at {_title(ends.after)}"
     if not breaches:
@@ -115,12 +118,7 @@ def _sentence(claim: Claim, part: Part, ends: Step, breaches: Sequence[Step]) ->
     return f"{sentence}; it {'falls' if claim.rises else 'rises'} " + ", ".join(_words(step, shown) for step in breaches)
 
 
-def tolerance(part: Part, quantity: str) -> float:
-    """The share of a value that counts as no change."""
-    return COUNT_TOLERANCE if quantity in COUNTED else TIME_TOLERANCE[part]
-
-
-def direction(step: Step, share: float) -> int:
+def direction(step: LevelStep, share: float) -> int:
     """1 if the value rises, -1 if it falls, 0 if it changes by at most `share` of the larger one."""
     before, after = step.values
     if abs(after - before) <= share * max(abs(before), abs(after)):
@@ -144,7 +142,7 @@ def overall(findings: Sequence[Finding]) -> str:
     )
 
 
-def _words(step: Step, shown: Callable[[float], str]) -> str:
+def _words(step: LevelStep, shown: Callable[[float], str]) -> str:
     before, after = step.values
     factor = f", x {after / before:.2g}" if before > 0 and after > 0 else ""
     return f"from {_title(step.before)} to {_title(step.after)} ({shown(before)} to {shown(after)}{factor})"
@@ -154,8 +152,19 @@ def _title(key: str) -> str:
     return next((level.title for level in LEVELS if level.key == key), key)
 
 
-def show_bytes(value: float) -> str:
-    """`0`, `412 B`, `4.1 kB`, `3.2 MB`."""
+def show(part: Part, quantity: str, value: float) -> str:
+    """A value of a field of `Measures` with its unit."""
+    if quantity == "num_links":
+        return f"{value:.0f} link{'' if value == 1 else 's'}"
+    if (part, quantity) == ("inference", "exposed"):
+        return f"{value:.2f}"
+    if quantity.endswith("_s"):
+        return _milli_below_one(value, "s")
+    return _milli_below_one(value, "J") if quantity.endswith("_joules") else _bytes(value)
+
+
+def _bytes(value: float) -> str:
+    """`0`, `412 B`, `4.1 kB`, `3.20 MB`."""
     if value < 1:
         return "0"
     if value < 1e3:
@@ -163,37 +172,6 @@ def show_bytes(value: float) -> str:
     return f"{value / 1e3:.1f} kB" if value < 1e6 else f"{value / 1e6:.2f} MB"
 
 
-def show_seconds(value: float) -> str:
+def _milli_below_one(value: float, unit: str) -> str:
     """`0`, `6.3 ms`, `21.4 s`."""
-    return "0" if value <= 0 else f"{value * 1e3:.1f} ms" if value < 1 else f"{value:.1f} s"
-
-
-def show_joules(value: float) -> str:
-    """`0`, `31.2 mJ`, `212 J`."""
-    return "0" if value <= 0 else f"{value * 1e3:.1f} mJ" if value < 1 else f"{value:.1f} J"
-
-
-def show_links(value: float) -> str:
-    """`2 links`."""
-    return f"{value:.0f} link{'' if value == 1 else 's'}"
-
-
-def show_leakage(value: float) -> str:
-    """`0.87`."""
-    return f"{value:.2f}"
-
-
-_BOTH: dict[str, Callable[[float], str]] = {
-    "offloaded_bytes": show_bytes,
-    "num_links": show_links,
-    "transfer_s": show_seconds,
-    "wan_bytes": show_bytes,
-    "compute_s": show_seconds,
-    "device_joules": show_joules,
-}
-SHOWN: dict[tuple[Part, str], Callable[[float], str]] = {
-    **{(part, quantity): shown for part in PARTS for quantity, shown in _BOTH.items()},
-    ("training", "exposed"): show_bytes,
-    ("inference", "exposed"): show_leakage,
-}
-"""The format of each quantity."""
+    return "0" if value <= 0 else f"{value * 1e3:.1f} m{unit}" if value < 1 else f"{value:.1f} {unit}"

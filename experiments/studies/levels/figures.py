@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure
-from drlctl.experiments.studies.levels.claims import PARTS, Finding, Part
+from drlctl.experiments.studies.levels.claims import PARTS, Finding, Part, values_of
 from drlctl.experiments.studies.levels.measures import LevelSummary
 
 _PANELS: tuple[tuple[str, str, dict[Part, tuple[float, str]]], ...] = (
@@ -29,8 +29,8 @@ def level_bars(summaries: Sequence[LevelSummary], findings: Sequence[Finding]) -
         for axes, part in zip(row, PARTS, strict=True):
             against = {step.after for one in findings if (one.part, one.quantity) == (part, quantity) for step in one.breaches}
             scale, unit = units[part]
-            values = [getattr(getattr(summary, part), quantity) for summary in summaries]
-            _panel(axes, [summary.key for summary in summaries], [(value or 0.0) / scale for value in values], against)
+            values = [value / scale for value in values_of(summaries, part, quantity)]
+            _panel(axes, [summary.key for summary in summaries], values, against)
             axes.set_title(f"{title}, {unit}", fontsize=7)
     for axes, part in zip(grid[-1], PARTS, strict=True):
         axes.set_xlabel(f"level ({part})")

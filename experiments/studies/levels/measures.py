@@ -7,9 +7,15 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from drlctl.experiments.results.columns import results_of
+from drlctl.experiments.results.metrics import Figures, measure
+from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.fit.summary import FitSummary
+from drlctl.experiments.studies.levels.scale import VARIANT, Level
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Outcome
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.profiling.profile import tier_stages
 
 
 class Measures(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,20 +38,6 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: float | None
 
 
-class Served(msgspec.Struct, frozen=True, kw_only=True):
-    """One request of a level, as in records.jsonl."""
-
-    level: str
-    request: int
-    example: int
-    """Index in the test examples."""
-    correct: bool
-    """False also without an answer."""
-    leakage: float
-    """Distance correlation of sent data and input: 0 nothing sent, 1 the input itself."""
-    outcome: Outcome
-
-
 class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The results of a level."""
 
@@ -58,7 +50,7 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     training: Measures
     inference: Measures
     latency_s: float
-    """Median over answered requests."""
+    """Median, as in `METRICS`."""
     requests: int
     failed: int
     served_accuracy: float
@@ -81,20 +73,46 @@ def training_measures(summary: FitSummary) -> Measures:
     )
 
 
-def inference_measures(served: Sequence[Served]) -> Measures:
+def inference_measures(records: Sequence[Record]) -> Measures:
     """The measurements of a level's requests; times are those of answered ones.  Raises InvalidInput if none was answered."""
-    answered = [one.outcome for one in served if one.outcome.status == "ok"]
+    answered = [record.breakdown for record in records if not record.failed]
     if not answered:
-        why = served[0].outcome.message or served[0].outcome.status if served else "there were no requests"
-        raise InvalidInput(f"no request was answered: {why}")
-    outcomes = [one.outcome for one in served]
+        raise InvalidInput(f"no request was answered: {records[0].message or records[0].status}")
+    figures = Figures(**measure(results_of(records), Figures))
     return Measures(
-        offloaded_bytes=float(np.mean([outcome.link_bytes[0] for outcome in outcomes])),
-        num_links=max(sum(count > 0 for count in outcome.link_bytes) for outcome in outcomes),
-        transfer_s=float(np.median([sum(outcome.breakdown.transfer_s) for outcome in answered])),
-        compute_s=float(np.median([sum(outcome.breakdown.compute_s) for outcome in answered])),
-        device_joules=float(np.mean([outcome.energy_joules for outcome in outcomes])),
-        exposed=float(np.mean([one.leakage for one in served])),
-        wan_bytes=float(np.mean([outcome.link_bytes[1] + outcome.down_bytes[1] for outcome in outcomes])),
-        accuracy=float(np.mean([one.correct for one in served])),
+        offloaded_bytes=figures.uplink_bytes_mean,
+        num_links=(figures.uplink_bytes_mean > 0) + (figures.wan_bytes_mean > 0),
+        transfer_s=float(np.median([sum(breakdown.transfer_s) for breakdown in answered])),
+        compute_s=float(np.median([sum(breakdown.compute_s) for breakdown in answered])),
+        device_joules=figures.energy_joules_mean,
+        exposed=figures.leakage_mean,
+        wan_bytes=figures.wan_bytes_mean + float(np.mean([record.down_bytes[1] for record in records])),
+        accuracy=figures.accuracy,
     )
+
+
+def summarise_level(
+    level: Level, job: FitJob, trained: FitSummary, networks: Sequence[Manifest], records: Sequence[Record]
+) -> LevelSummary:
+    """The results of a level from its training job, the networks that it trained, and its requests.  Raises as `inference_measures`."""
+    figures = Figures(**measure(results_of(records), Figures))
+    accuracies = [manifest.variants[VARIANT].accuracy["test"][-1] for manifest in networks]
+    decision = records[0].decision
+    return LevelSummary(
+        key=level.key,
+        name=level.name,
+        trained=job.architecture if job.architecture == "local" else f"{job.architecture}, server on the {job.root}",
+        placement=_stages_by_tier(decision.cuts, networks[0].num_stages) if decision is not None else "",
+        training=training_measures(trained),
+        inference=inference_measures(records),
+        latency_s=figures.latency_p50_s,
+        requests=figures.requests,
+        failed=figures.failed or 0,
+        served_accuracy=float(np.mean(accuracies)),
+        accuracy_range=(min(accuracies), max(accuracies)),
+    )
+
+
+def _stages_by_tier(cuts: tuple[int, int], end: int) -> str:
+    """`edge [0,2) cloud [2,3)`."""
+    return " ".join(f"{tier} [{start},{stop})" for tier, start, stop in tier_stages(cuts, end) if start < stop)

@@ -30,6 +30,8 @@ ARCHITECTURES: dict[Place, Architecture] = {
     "device": "local",
 }
 """The architecture of training in each place; in-edge with the edge as server."""
+VARIANT = "fp32"
+"""The variant that every level serves."""
 EDGE_ROUNDS = 2
 """Edge aggregations per cloud aggregation in hierarchical training, if the number of rounds is even."""
 NUM_EVALUATIONS = 5

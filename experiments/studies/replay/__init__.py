@@ -1,6 +1,6 @@
 """Experiments of papers, replayed in the simulator from the papers' own measurements.
 
-    papers/NAME/replay.toml --settings.py--> Replay --play.py--> Played --outcome.py--> tables and verdicts
+    papers/NAME/replay.toml --settings.py--> Replay --play.py--> Played --report.py--> Report
 
 A replay is data: docs/how-to/replay-a-paper.md documents the format.
 """

@@ -1,4 +1,8 @@
-"""Figures that papers publish, computed from simulated requests.  To add one, add a row to MEASURES."""
+"""Figures that papers publish, computed from simulated requests.  To add one, add a row to MEASURES.
+
+They follow the papers, and so differ from `METRICS`.  A request has a `weight` in means, its `latency_s` lasts until the answer however
+late that is, and `right` is the probability of a right answer.
+"""
 
 from __future__ import annotations
 
@@ -7,51 +11,37 @@ from typing import NamedTuple
 
 import numpy as np
 
-
-class Requests(NamedTuple):
-    """The requests of one row, arrays [R]."""
-
-    weight: np.ndarray
-    latency_s: np.ndarray
-    """Until the answer, however late."""
-    deadline_s: np.ndarray
-    """Infinite without a deadline."""
-    joules: np.ndarray
-    accuracy: np.ndarray
-    """Probability of a right answer."""
-    sent_bytes: np.ndarray
-    """From the device."""
-
-    def mean(self, values: np.ndarray) -> float:
-        """Weighted mean of a value per request."""
-        return float(np.average(values, weights=self.weight))
+from drlctl.experiments.results.columns import Results
 
 
-class Measure(NamedTuple):
+class PaperMeasure(NamedTuple):
     """A figure of one row."""
 
     title: str
     format: str
     """Of one value."""
     more_is_better: bool
-    compute: Callable[[Requests, Requests], float]
-    """From the requests of this row and those of the baseline."""
+    compute: Callable[[Results, Results], float]
+    """From the results of this row and those of the baseline."""
 
 
-def _missed(requests: Requests) -> np.ndarray:
-    missed: np.ndarray = requests.latency_s > requests.deadline_s
-    return missed
+def _mean(results: Results, column: str) -> float:
+    return float(np.average(results.known(column), weights=results.known("weight")))
+
+
+def _median(results: Results, column: str) -> float:
+    return float(np.median(results.known(column)))
 
 
 MEASURES = {
-    "speed_up": Measure("speed-up", "{:.2f}", True, lambda own, base: base.mean(base.latency_s) / own.mean(own.latency_s)),
-    "latency_ms": Measure("latency", "{:.0f} ms", False, lambda own, _: 1e3 * own.mean(own.latency_s)),
-    "median_latency_ms": Measure("median latency", "{:.0f} ms", False, lambda own, _: 1e3 * float(np.median(own.latency_s))),
-    "energy_joules": Measure("energy", "{:.1f} J", False, lambda own, _: own.mean(own.joules)),
-    "median_energy_joules": Measure("median energy", "{:.1f} J", False, lambda own, _: float(np.median(own.joules))),
-    "missed": Measure("missed deadlines", "{:.0f}", False, lambda own, _: float(_missed(own).sum())),
-    "missed_share": Measure("missed deadlines", "{:.1%}", False, lambda own, _: own.mean(_missed(own))),
-    "accuracy": Measure("accuracy", "{:.1%}", True, lambda own, _: own.mean(own.accuracy)),
-    "sent_kb": Measure("sent", "{:.0f} kB", False, lambda own, _: own.mean(own.sent_bytes) / 1e3),
+    "speed_up": PaperMeasure("speed-up", "{:.2f}", True, lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s")),
+    "latency_ms": PaperMeasure("latency", "{:.0f} ms", False, lambda own, _: 1e3 * _mean(own, "latency_s")),
+    "median_latency_ms": PaperMeasure("median latency", "{:.0f} ms", False, lambda own, _: 1e3 * _median(own, "latency_s")),
+    "energy_joules": PaperMeasure("energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")),
+    "median_energy_joules": PaperMeasure("median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")),
+    "missed": PaperMeasure("missed deadlines", "{:.0f}", False, lambda own, _: float(own.known("miss").sum())),
+    "missed_share": PaperMeasure("missed deadlines", "{:.1%}", False, lambda own, _: _mean(own, "miss")),
+    "accuracy": PaperMeasure("accuracy", "{:.1%}", True, lambda own, _: _mean(own, "right")),
+    "sent_kb": PaperMeasure("sent", "{:.0f} kB", False, lambda own, _: _mean(own, "uplink_bytes") / 1e3),
 }
 """Name in a replay -> measure."""

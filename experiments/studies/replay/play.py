@@ -15,8 +15,9 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import changed
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.results.columns import Results, one_episode
 from drlctl.experiments.running.rollout import run_episode
-from drlctl.experiments.studies.replay.measures import MEASURES, Requests
+from drlctl.experiments.studies.replay.measures import MEASURES
 from drlctl.experiments.studies.replay.settings import DecisionConfig, Experiment, Folder
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, unknown_name
 from drlctl.runtime.messages import Decision, Observation
@@ -24,6 +25,7 @@ from drlctl.runtime.profiling.profile import Profile, tier_stages
 from drlctl.runtime.profiling.tables.assemble import profile_from_tables
 from drlctl.runtime.profiling.tables.cells import Row, read_rows
 
+PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100
 NO_DEADLINE_S = 3600.0
 """Deadline in the simulator, so that every request gets its answer.  Policies see the paper's deadlines."""
@@ -203,8 +205,8 @@ class _Stage:
             )
         return self.cost_model.restrict(kept)
 
-    def run(self, policy: Policy) -> tuple[Requests, str]:
-        """The requests of a policy, and its most frequent decision in words."""
+    def run(self, policy: Policy) -> tuple[Results, str]:
+        """The results of a policy, and its most frequent decision in words."""
         outcomes = [
             outcome
             for seed in range(self._num_episodes)
@@ -212,17 +214,18 @@ class _Stage:
         ]
         chosen = [outcome.decision for outcome in outcomes if outcome.decision is not None]
         actions = np.array([self.cost_model.find(decision) for decision in chosen])
-        requests = Requests(
-            weight=self._weights(actions, np.array([outcome.exit for outcome in outcomes])),
-            latency_s=np.array([outcome.latency_s for outcome in outcomes]),
-            deadline_s=np.resize(np.array(self.deadlines_s or (np.inf,)), len(outcomes)),
-            joules=np.array([outcome.energy_joules for outcome in outcomes]),
-            accuracy=1 - self.cost_model.mean("expected_error")[actions],
-            sent_bytes=np.array([outcome.link_bytes[0] for outcome in outcomes]),
-        )
+        latency_s = np.array([outcome.latency_s for outcome in outcomes])
+        columns = {
+            "weight": self._weights(actions, np.array([outcome.exit for outcome in outcomes])),
+            "latency_s": latency_s,
+            "miss": latency_s > np.resize(np.array(self.deadlines_s or (np.inf,)), len(outcomes)),
+            "energy_joules": np.array([outcome.energy_joules for outcome in outcomes]),
+            "right": 1 - self.cost_model.mean("expected_error")[actions],
+            "uplink_bytes": np.array([outcome.link_bytes[0] for outcome in outcomes]),
+        }
         [(decision, count)] = Counter(chosen).most_common(1)
         share = "" if count == len(chosen) else f" ({count / len(chosen):.0%} of the requests)"
-        return requests, self._in_words(decision) + share
+        return one_episode(columns), self._in_words(decision) + share
 
     def _weights(self, actions: np.ndarray, exits: np.ndarray) -> np.ndarray:
         """Weights of the requests, with which each decision's exits have the shares that they have among all inputs."""

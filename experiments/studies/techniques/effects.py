@@ -21,8 +21,10 @@ from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.techniques.trials import Technique
 from drlctl.runtime.errors import InvalidInput
 
+EFFECTS_NAME = "techniques.json"
 
-class Setting(Figures, frozen=True, kw_only=True):
+
+class TrialFigures(Figures, frozen=True, kw_only=True):
     """The metrics of a technique that is off or on."""
 
     decision: str
@@ -49,8 +51,8 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True):
 
     technique: str
     what: str
-    off: Setting
-    on: Setting
+    off: TrialFigures
+    on: TrialFigures
     change: Change
     lost: tuple[EpisodeFailure, ...] = ()
     """The failed episodes of both settings; their blocks are left out."""
@@ -65,9 +67,9 @@ def effects(techniques: Sequence[Technique], records: Sequence[Record], failures
     return tuple(_effect(technique, by_name, failures) for technique in techniques)
 
 
-def setting_of(label: str, results: Results) -> Setting:
+def setting_of(label: str, results: Results) -> TrialFigures:
     """The metrics of one setting."""
-    return Setting(decision=label, **measure(results, Setting))
+    return TrialFigures(decision=label, **measure(results, TrialFigures))
 
 
 def change_of(off: Results, on: Results) -> Change:
@@ -81,12 +83,6 @@ def change_of(off: Results, on: Results) -> Change:
         energy=energy.relative if energy is not None else None,
         link_bytes=float(sent_on / sent_off - 1) if sent_off > 0 else None,
     )
-
-
-def lost_notice(effects: Sequence[Effect]) -> list[str]:
-    """One line for each failed episode, and a note on the consequence."""
-    lost = [f"failed: {failure.policy}, seed {failure.seed}: {failure.error}" for effect in effects for failure in effect.lost]
-    return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"] if lost else []
 
 
 def _effect(technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]) -> Effect:

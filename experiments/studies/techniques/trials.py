@@ -1,4 +1,4 @@
-"""The experiments of `drlctl techniques`: each technique off and on, on the same requests.
+"""The experiments of `drlctl study techniques`: each technique off and on, on the same requests.
 
 Compression and early exits run on the device alone, partition and codecs on a split between device and edge.  The split is the one with
 the lowest predicted latency on idle links.  Techniques of a node (caches, filters, batches, tenants, peer offloading) get inputs or loads
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.inputs import InputsConfig
@@ -33,7 +34,8 @@ SIMILAR_BITS = 24
 FRAMES_PER_PICTURE = 3.0
 """Consecutive requests for a popular picture, so that short episodes have repetitions too."""
 FRAMES_PER_SCENE = 6.0
-FILTER_LEVELS, FILTER_AGE_S = 12.0, 2.0
+FILTER_LEVELS = 12.0
+FILTER_AGE_S = 2.0
 """The filter skips frames that differ by less than noise of 4 grey levels, for at most two seconds."""
 NEIGHBOUR = "neighbour"
 FLOOD_LOAD = 1.5
@@ -93,66 +95,57 @@ def all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique
 def decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques that are part of a decision."""
     decisions = cost_model.decisions
-    last = max(decision.exit for decision in decisions)
-    end = cost_model.exit_ends[last]
-    home, away, split = _find(cost_model, (end, end), last), _find(cost_model, (0, end), last), _best_split(cost_model, last, end)
+    home = _full_model(cost_model, cost_model.exit_ends[-1])
+    away = _full_model(cost_model, 0)
+    split = _best_split(cost_model)
 
     def technique(name: str, what: str, off: Decision, on: Decision) -> Technique:
         return Technique(name=name, what=what, off=Trial(scenario=scenario, decision=off), on=Trial(scenario=scenario, decision=on))
 
     shown = [technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
-    if last:
-        shown.append(
-            technique("early exit", "all requests leave at the first exit", home, _find(cost_model, (cost_model.exit_ends[0],) * 2, 0))
-        )
+    if home.exit:
+        first = _find(cost_model, (cost_model.exit_ends[0],) * 2, 0)
+        shown.append(technique("early exit", "all requests leave at the first exit", home, first))
     if any(decision.early_exit for decision in decisions):
-        shown.append(technique("confidence exits", "a request leaves at the first confident exit", home, _but(home, early_exit=True)))
+        shown.append(technique("confidence exits", "a request leaves at the first confident exit", home, replace(home, early_exit=True)))
     variants = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
     codecs = dict.fromkeys(decision.codec for decision in decisions if decision.codec != "identity")
     return (
         *shown,
-        *(technique(f"variant {name}", f"variant {name} of the model on the device", home, _but(home, variant=name)) for name in variants),
-        *(technique(f"codec {name}", f"tensors are sent as {name}", split, _but(split, codec=name)) for name in codecs),
+        *(
+            technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name))
+            for name in variants
+        ),
+        *(technique(f"codec {name}", f"tensors are sent as {name}", split, replace(split, codec=name)) for name in codecs),
     )
 
 
 def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques of a tier's configuration; off and on have the same decision."""
-    last = len(cost_model.exit_ends) - 1
-    end = cost_model.exit_ends[last]
-    home, away = _find(cost_model, (end, end), last), _find(cost_model, (0, end), last)
-    bare = msgspec.structs.replace(scenario, topology=scenario.topology.without_reuse())
+    home = _full_model(cost_model, cost_model.exit_ends[-1])
+    away = _full_model(cost_model, 0)
+    bare = replace(scenario, topology=scenario.topology.without_reuse())
 
     def technique(name: str, what: str, decision: Decision, inputs: InputsConfig, tier: Tier, **on: object) -> Technique:
-        off = msgspec.structs.replace(bare, workload=msgspec.structs.replace(bare.workload, inputs=inputs))
-        topology = msgspec.structs.replace(off.topology, **{tier: msgspec.structs.replace(off.topology.tier(tier), **on)})
-        trials = (Trial(scenario=each, decision=decision) for each in (off, msgspec.structs.replace(off, topology=topology)))
-        return Technique(name=name, what=what, off=next(trials), on=next(trials))
+        off = replace(bare, workload=replace(bare.workload, inputs=inputs))
+        return _of_tier(name, what, Trial(scenario=off, decision=decision), tier, **on)
 
     popular = InputsConfig(zipf_exponent=POPULARITY, frames_per_picture=FRAMES_PER_PICTURE)
-    noisy = msgspec.structs.replace(popular, perturbation="noise")
+    noisy = replace(popular, perturbation="noise")
     scenes = InputsConfig(frames_per_picture=FRAMES_PER_SCENE, perturbation="noise", stream="camera")
     similar = CacheConfig(max_distance=SIMILAR_BITS)
     watching = FilterConfig(threshold=FILTER_LEVELS, max_age_s=FILTER_AGE_S)
     return (
         technique("edge cache", "the edge's cache answers equal pictures", away, popular, "edge", cache=CacheConfig()),
         technique("device cache", "the device's cache answers equal pictures", home, popular, "device", cache=CacheConfig()),
-        technique(
-            "similar cache",
-            "the edge's cache answers similar pictures; SYNTHETIC noise",
-            away,
-            noisy,
-            "edge",
-            cache=similar,
-        ),
+        technique("similar cache", "the edge's cache answers similar pictures; SYNTHETIC noise", away, noisy, "edge", cache=similar),
         technique("input filter", "the device skips frames of a still scene; SYNTHETIC noise", home, scenes, "device", filter=watching),
     )
 
 
 def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques of an edge that also serves another tenant; all requests run on the edge."""
-    last = len(cost_model.exit_ends) - 1
-    away = _find(cost_model, (0, cost_model.exit_ends[last]), last)
+    away = _full_model(cost_model, 0)
     job_s = float(cost_model.mean("edge_s")[cost_model.find(away)])
 
     def technique(name: str, what: str, per_s: float, num_edges: int = 1, **on: object) -> Technique:
@@ -160,12 +153,10 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
         background = BackgroundConfig(rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, tenant=NEIGHBOUR)
         topology = scenario.topology.without_reuse().without_sharing()
         if num_edges > 1:
-            topology = msgspec.structs.replace(topology, num_edges=num_edges, neighbour=BETWEEN_EDGES)
-        off = msgspec.structs.replace(scenario, topology=topology, background=background)
-        edge = msgspec.structs.replace(topology.edge, **on)
-        trials = (off, msgspec.structs.replace(off, topology=msgspec.structs.replace(topology, edge=edge)))
+            topology = replace(topology, num_edges=num_edges, neighbour=BETWEEN_EDGES)
+        off = replace(scenario, topology=topology, background=background)
         words = f"{what}; another tenant sends {rate_per_s:.0f} requests/s ({rate_per_s * job_s:.0%} of the edge)"
-        return Technique(name=name, what=words, off=Trial(scenario=trials[0], decision=away), on=Trial(scenario=trials[1], decision=away))
+        return _of_tier(name, words, Trial(scenario=off, decision=away), "edge", **on)
 
     own_per_s = scenario.workload.rate_per_s
     tenants = TenancyConfig(tenants=(TenantConfig(name=DEFAULT_TENANT), TenantConfig(name=NEIGHBOUR)))
@@ -187,8 +178,16 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
     )
 
 
-def _but(decision: Decision, **changes: object) -> Decision:
-    return msgspec.structs.replace(decision, **changes)
+def _of_tier(name: str, what: str, off: Trial, tier: Tier, **on: object) -> Technique:
+    """The technique that is switched on by these keys of a tier."""
+    topology = off.scenario.topology
+    switched = replace(topology, **{tier: replace(topology.tier(tier), **on)})
+    return Technique(name=name, what=what, off=off, on=replace(off, scenario=replace(off.scenario, topology=switched)))
+
+
+def _full_model(cost_model: CostModel, cut: int) -> Decision:
+    """The device runs the stages before `cut`, and the edge the others."""
+    return _find(cost_model, (cut, cost_model.exit_ends[-1]), len(cost_model.exit_ends) - 1)
 
 
 def _find(cost_model: CostModel, cuts: tuple[int, int], exit: int) -> Decision:
@@ -198,12 +197,12 @@ def _find(cost_model: CostModel, cuts: tuple[int, int], exit: int) -> Decision:
     return wanted
 
 
-def _best_split(cost_model: CostModel, exit: int, end: int) -> Decision:
+def _best_split(cost_model: CostModel) -> Decision:
     """The device-edge split with the lowest latency on idle nodes and the profiled uplink."""
 
-    def latency_s(p: int) -> float:
-        exit_path = cost_model.exit_path_decision.index(cost_model.find(_find(cost_model, (p, end), exit)))
+    def latency_s(decision: Decision) -> float:
+        exit_path = cost_model.exit_path_decision.index(cost_model.find(decision))
         sending_s = cost_model.uplink_bytes[exit_path] / cost_model.uplink.rate_bytes_per_s
         return cost_model.device_s[exit_path] + sending_s + cost_model.edge_s[exit_path]
 
-    return _find(cost_model, (min(range(1, end), key=latency_s), end), exit)
+    return min((_full_model(cost_model, cut) for cut in range(1, cost_model.exit_ends[-1])), key=latency_s)

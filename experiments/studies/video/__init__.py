@@ -5,7 +5,7 @@
     pseudo_labels.py  labels by background subtraction measure.py   accuracy and cost of settings
     agreement.py      F1 score of a report             policy.py    choice of a setting
     strategies.py     the compared strategies          live.py      requests to running nodes
-    table.py          the comparison as text
+    occupancy.py      training of one network          report.py    the results
 
 The partition of each network between the tiers is a decision of the running system.
 """

@@ -16,7 +16,7 @@ INTERVALS = (1, 2, 3)
 REGIONS: tuple[RegionName, ...] = ("whole", "busy")
 
 
-class View(msgspec.Struct, frozen=True, kw_only=True):
+class FrameView(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a frame that is sent to the network, and its resolution."""
 
     scale: int = 1
@@ -34,10 +34,10 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
         return f"cells-{self.region}-{self.scale}"
 
 
-class Setting(msgspec.Struct, frozen=True, kw_only=True):
+class KnobSetting(msgspec.Struct, frozen=True, kw_only=True):
     """A value for every knob."""
 
-    view: View = msgspec.field(default=View(), name="look")
+    view: FrameView = msgspec.field(default=FrameView(), name="look")
     interval: int = 1
     """Every `interval`-th frame is analysed; the others repeat the last answer."""
 
@@ -51,7 +51,7 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
         return f"{size} {self.view.region}, each {self.interval}"
 
 
-GOLDEN = Setting()
+GOLDEN = KnobSetting()
 """Every frame, whole and at full resolution; the reference for the accuracy of all settings."""
 
 
@@ -67,12 +67,12 @@ class Knobs(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"the knobs must include the golden setting {GOLDEN.label()!r}, got {self}")
 
     @property
-    def views(self) -> tuple[View, ...]:
+    def views(self) -> tuple[FrameView, ...]:
         """All combinations of scale and region, the golden one first."""
-        every = (View(scale=scale, region=region) for region in self.regions for scale in self.scales)
+        every = (FrameView(scale=scale, region=region) for region in self.regions for scale in self.scales)
         return tuple(sorted(every, key=lambda view: view != GOLDEN.view))
 
     @property
-    def settings(self) -> tuple[Setting, ...]:
+    def settings(self) -> tuple[KnobSetting, ...]:
         """All combinations of the knobs."""
-        return tuple(Setting(view=view, interval=interval) for view in self.views for interval in self.intervals)
+        return tuple(KnobSetting(view=view, interval=interval) for view in self.views for interval in self.intervals)

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from drlctl.experiments.studies.video.agreement import f1, hold_last
-from drlctl.experiments.studies.video.knobs import GOLDEN, Setting, View
+from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, KnobSetting
 
 CostName = Literal["energy", "bytes", "compute"]
 
@@ -30,7 +30,7 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
     latency_s: float
 
 
-AnalysesByView = Mapping[View, Sequence[Analysis]]
+AnalysesByView = Mapping[FrameView, Sequence[Analysis]]
 """The answers of each view for the same frames, in order."""
 
 
@@ -46,10 +46,10 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
         return {"energy": self.energy_joules, "bytes": self.uplink_bytes, "compute": self.compute_s}[name]
 
 
-class Measured(msgspec.Struct, frozen=True, kw_only=True):
+class MeasuredSetting(msgspec.Struct, frozen=True, kw_only=True):
     """The accuracy and cost of a setting on some frames."""
 
-    setting: Setting
+    setting: KnobSetting
     accuracy: float
     """F1 against the golden setting on those frames."""
     cost: Cost
@@ -64,13 +64,13 @@ def cost_of(analyses: Sequence[Analysis], num_frames: int) -> Cost:
     )
 
 
-def measure(settings: Sequence[Setting], by_view: AnalysesByView, blank: np.ndarray) -> tuple[Measured, ...]:
+def measure(settings: Sequence[KnobSetting], by_view: AnalysesByView, blank: np.ndarray) -> tuple[MeasuredSetting, ...]:
     """Accuracy and cost of each setting; `by_view` must include the golden one.  `blank` is the report before the first answer."""
     reference = np.stack(hold_last([each.occupied for each in by_view[GOLDEN.view]], blank))
     return tuple(_measure(setting, by_view[setting.view], reference, blank) for setting in settings)
 
 
-def _measure(setting: Setting, analyses: Sequence[Analysis], reference: np.ndarray, blank: np.ndarray) -> Measured:
+def _measure(setting: KnobSetting, analyses: Sequence[Analysis], reference: np.ndarray, blank: np.ndarray) -> MeasuredSetting:
     answers = [each.occupied if index % setting.interval == 0 else None for index, each in enumerate(analyses)]
     accuracy = f1(reference, np.stack(hold_last(answers, blank)))
-    return Measured(setting=setting, accuracy=accuracy, cost=cost_of(analyses[:: setting.interval], len(analyses)))
+    return MeasuredSetting(setting=setting, accuracy=accuracy, cost=cost_of(analyses[:: setting.interval], len(analyses)))

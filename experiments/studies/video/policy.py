@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from drlctl.experiments.studies.video.knobs import GOLDEN, Setting
-from drlctl.experiments.studies.video.measure import CostName, Measured
+from drlctl.experiments.studies.video.knobs import GOLDEN, KnobSetting
+from drlctl.experiments.studies.video.measure import CostName, MeasuredSetting
 
 
 class Reprofiling(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,16 +40,16 @@ class Reprofiling(msgspec.Struct, frozen=True, kw_only=True):
         return (range(start, min(start + self.window, num_frames)) for start in range(0, num_frames, self.window))
 
 
-def cheapest(measured: Sequence[Measured], target: float, cost: CostName) -> Setting:
+def cheapest(measured: Sequence[MeasuredSetting], target: float, cost: CostName) -> KnobSetting:
     """The cheapest setting that reaches the target, of equal ones the more accurate; the golden one if none does."""
     holding = [each for each in measured if each.accuracy >= target]
     return min(holding, key=lambda each: (each.cost.by(cost), -each.accuracy)).setting if holding else GOLDEN
 
 
-def most_promising(measured: Sequence[Measured], policy: Reprofiling) -> tuple[Setting, ...]:
+def most_promising(measured: Sequence[MeasuredSetting], policy: Reprofiling) -> tuple[KnobSetting, ...]:
     """The k best settings: those that reach the target by rising cost, then the others by falling accuracy."""
 
-    def rank(each: Measured) -> tuple[bool, float, float]:
+    def rank(each: MeasuredSetting) -> tuple[bool, float, float]:
         holds, cost = each.accuracy >= policy.target, each.cost.by(policy.cost)
         return (not holds, *((cost, -each.accuracy) if holds else (-each.accuracy, cost)))
 

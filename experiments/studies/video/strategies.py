@@ -8,11 +8,11 @@ import msgspec
 import numpy as np
 
 from drlctl.experiments.studies.video.agreement import hold_last
-from drlctl.experiments.studies.video.knobs import GOLDEN, Setting, View
-from drlctl.experiments.studies.video.measure import AnalysesByView, Analysis, Measured, measure
+from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
+from drlctl.experiments.studies.video.measure import AnalysesByView, Analysis, MeasuredSetting, measure
 from drlctl.experiments.studies.video.policy import Reprofiling, cheapest, most_promising
 
-Analyse = Callable[[View, int], Analysis]
+Analyse = Callable[[FrameView, int], Analysis]
 """Analyses the frame with that number."""
 
 
@@ -26,23 +26,35 @@ class StreamReport(msgspec.Struct, frozen=True, kw_only=True):
     """Every analysis, including those that measure settings."""
     num_profiling: int
     """Number of analyses that measured settings."""
-    settings: tuple[Setting, ...]
+    settings: tuple[KnobSetting, ...]
     """The setting of each window."""
 
 
-def survey(views: Sequence[View], frames: Sequence[int], analyse: Analyse) -> AnalysesByView:
+def run_strategies(
+    policy: Reprofiling, knobs: Knobs, learnt: Sequence[MeasuredSetting], frames: Sequence[int], analyse: Analyse, blank: np.ndarray
+) -> tuple[StreamReport, ...]:
+    """The reports of all strategies on the same frames, the golden one first.  `learnt` as in `run_reprofiled`."""
+    return (
+        run_fixed("golden", GOLDEN, frames, analyse, blank),
+        run_fixed("fixed, as learnt", cheapest(learnt, policy.target, policy.cost), frames, analyse, blank),
+        run_reprofiled("reprofiled", policy, learnt, frames, analyse, blank),
+        run_oracle("oracle", policy, knobs.settings, survey(knobs.views, frames, analyse), blank),
+    )
+
+
+def survey(views: Sequence[FrameView], frames: Sequence[int], analyse: Analyse) -> AnalysesByView:
     """Analyse every frame with every view."""
     return {view: [analyse(view, frame) for frame in frames] for view in views}
 
 
-def run_fixed(name: str, setting: Setting, frames: Sequence[int], analyse: Analyse, blank: np.ndarray) -> StreamReport:
+def run_fixed(name: str, setting: KnobSetting, frames: Sequence[int], analyse: Analyse, blank: np.ndarray) -> StreamReport:
     """Use one fixed setting."""
     analyses, reports = _follow(setting, frames, analyse, blank)
     return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=0, settings=(setting,))
 
 
 def run_reprofiled(
-    name: str, policy: Reprofiling, learnt: Sequence[Measured], frames: Sequence[int], analyse: Analyse, blank: np.ndarray
+    name: str, policy: Reprofiling, learnt: Sequence[MeasuredSetting], frames: Sequence[int], analyse: Analyse, blank: np.ndarray
 ) -> StreamReport:
     """Measure settings on the first frames of each window, and use the cheapest accurate one for the rest.
 
@@ -50,7 +62,7 @@ def run_reprofiled(
     candidates.
     """
     kept, num_profiling = most_promising(learnt, policy), 0
-    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[Setting]()
+    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[KnobSetting]()
     for number, window in enumerate(policy.windows(len(frames))):
         now = [frames[index] for index in window]
         head, tail = now[: policy.calibration], now[policy.calibration :]
@@ -69,9 +81,9 @@ def run_reprofiled(
     return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=num_profiling, settings=tuple(chosen))
 
 
-def run_oracle(name: str, policy: Reprofiling, settings: Sequence[Setting], by_view: AnalysesByView, blank: np.ndarray) -> StreamReport:
+def run_oracle(name: str, policy: Reprofiling, settings: Sequence[KnobSetting], by_view: AnalysesByView, blank: np.ndarray) -> StreamReport:
     """Use the best setting of each window, known in advance and measured for free: a bound for all policies."""
-    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[Setting]()
+    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[KnobSetting]()
     for window in policy.windows(len(by_view[GOLDEN.view])):
         now = {view: given[window.start : window.stop] for view, given in by_view.items()}
         setting = cheapest(measure(settings, now, blank), policy.target, policy.cost)
@@ -80,7 +92,7 @@ def run_oracle(name: str, policy: Reprofiling, settings: Sequence[Setting], by_v
     return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=0, settings=tuple(chosen))
 
 
-def _follow(setting: Setting, frames: Sequence[int], analyse: Analyse, before: np.ndarray) -> tuple[list[Analysis], list[np.ndarray]]:
+def _follow(setting: KnobSetting, frames: Sequence[int], analyse: Analyse, before: np.ndarray) -> tuple[list[Analysis], list[np.ndarray]]:
     """(analyses, reports) of one setting."""
     analyses = [analyse(setting.view, frame) for frame in frames[:: setting.interval]]
     answers = [analyses[index // setting.interval].occupied if index % setting.interval == 0 else None for index in range(len(frames))]

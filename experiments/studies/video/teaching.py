@@ -9,7 +9,7 @@ The training crops are shifted by up to one cell, and half of them are mirrored,
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -18,12 +18,11 @@ from PIL import Image
 from drlctl.experiments.studies.video.geometry import CELL, Region, busy_region, cut_out, whole
 from drlctl.experiments.studies.video.knobs import GOLDEN, Knobs, RegionName
 from drlctl.experiments.studies.video.live import Application
-from drlctl.experiments.studies.video.occupancy import FIT, answer_cells, cell_spec, train_cells
+from drlctl.experiments.studies.video.occupancy import answer_cells, cell_spec, train_cells
 from drlctl.experiments.studies.video.pseudo_labels import background, moving_pixels, occupied_cells
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.spec.zoo import FitSpec
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, between
 
 COPIES = 6
 """Training crops per frame."""
@@ -31,14 +30,12 @@ BUSY_SHARE = 0.95
 """Share of the occupied cells that the busy region has on the training frames."""
 
 
-def teach(
-    frames: np.ndarray, knobs: Knobs, *, fit: FitSpec = FIT, seed: int = 0, cache: Path | None = None, progress: Progress = silent
-) -> Application:
+def teach(frames: np.ndarray, knobs: Knobs, *, seed: int, progress: Progress) -> Application:
     """Train networks on frames of one camera, uint8 [N, H, W, 3] of whole cells, or find them in the cache.
 
     Raises InvalidInput if nothing moves in the frames, MissingExtra without the `train` extra.
     """
-    weights = _teach_scales(frames, knobs, fit, seed, cache, progress)
+    weights = _teach_scales(frames, knobs, seed, between(progress, 0.0, 0.5))
     golden = GOLDEN.view.scale
     answers = answer_cells(_at_scale(frames, golden), weights[golden], CELL // golden)
     grid = answers.shape[1:]
@@ -47,11 +44,11 @@ def teach(
     for number, view in enumerate(knobs.views):
         progress(f"building {view.name}", 0.5 + number / len(knobs.views) / 2)
         size = regions[view.region].size(view.scale)
-        model_dirs[view] = build_spec(cell_spec(view.name, weights[view.scale], CELL // view.scale, (3, *size)), cache)
+        model_dirs[view] = build_spec(cell_spec(view.name, weights[view.scale], CELL // view.scale, (3, *size)))
     return Application(grid=grid, regions=regions, model_dirs=model_dirs)
 
 
-def _teach_scales(frames: np.ndarray, knobs: Knobs, fit: FitSpec, seed: int, cache: Path | None, progress: Progress) -> dict[int, Path]:
+def _teach_scales(frames: np.ndarray, knobs: Knobs, seed: int, progress: Progress) -> dict[int, Path]:
     """Train the weights for every scale, the golden one first."""
     moving = moving_pixels(frames, background(frames))
     if not occupied_cells(moving, CELL).any():
@@ -59,10 +56,11 @@ def _teach_scales(frames: np.ndarray, knobs: Knobs, fit: FitSpec, seed: int, cac
     crops, labels = training_crops(frames, moving, COPIES, np.random.default_rng(seed))
     weights: dict[int, Path] = {}
     for number, scale in enumerate(sorted(knobs.scales)):
-        phase, share = f"training at 1/{scale} of the resolution", 0.5 / len(knobs.scales)
-        progress(phase, number * share)
+        part = between(progress, number / len(knobs.scales), (number + 1) / len(knobs.scales))
+        training = partial(part, f"training at 1/{scale} of the resolution")
+        training(0.0)
         pictures = _at_scale(crops, scale)
-        weights[scale] = train_cells(pictures, labels, fit=fit, cache=cache, progress=_part(progress, phase, number * share, share))
+        weights[scale] = train_cells(pictures, labels, progress=training)
         if scale == GOLDEN.view.scale:
             labels = answer_cells(pictures, weights[scale], CELL // scale)
     return weights
@@ -87,7 +85,3 @@ def _at_scale(frames: np.ndarray, scale: int) -> np.ndarray:
     """Scale whole frames uint8 [N, H, W, 3] to network inputs uint8 [N, 3, H / scale, W / scale]."""
     region = whole((frames.shape[1] // CELL, frames.shape[2] // CELL))
     return np.concatenate([cut_out(Image.fromarray(frame), region, scale) for frame in frames])
-
-
-def _part(progress: Progress, phase: str, start: float, share: float) -> Callable[[float], None]:
-    return lambda done: progress(phase, start + done * share)

@@ -85,7 +85,7 @@ def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, r
 def test_techniques_off_and_on(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
     """`techniques` compares codecs and early exits, off and on, live and in the simulator."""
     done = run_cli(
-        "techniques", str(scenario_path), "--technique", "codec int8+zstd", "--technique", "confidence exits",
+        "study", "techniques", str(scenario_path), "--technique", "codec int8+zstd", "--technique", "confidence exits",
         "--seeds", "5,6", "--requests", "15", "--out", str(tmp_path / "runs"), "--name", "shown", "--json", timeout_s=LIMIT_S,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
@@ -97,7 +97,7 @@ def test_techniques_off_and_on(digits_model: Path, scenario_path: Path, tmp_path
     assert len(exits) > 1
     assert codec["on"]["sim_latency_abs_pct_error"] is not None
     assert codec["change"]["link_bytes"] < -0.6
-    assert (tmp_path / "runs" / "shown" / "techniques.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
+    assert (tmp_path / "runs" / "shown" / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
 
 
 @pytest.mark.slow

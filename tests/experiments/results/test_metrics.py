@@ -13,7 +13,7 @@ from drlctl.experiments.results.metrics import METRICS, Figures, Unit, accuracy,
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.summary import PolicySummary
-from drlctl.experiments.studies.techniques.effects import Setting, change_of, setting_of
+from drlctl.experiments.studies.techniques.effects import TrialFigures, change_of, setting_of
 from drlctl.runtime.files import encode_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
@@ -26,7 +26,7 @@ def test_every_field_has_its_metric() -> None:
     """Every field of a summary has a metric, and every metric has a field."""
     keys = [metric.key for metric in METRICS]
     assert len(set(keys)) == len(keys)
-    assert set(Figures.__struct_fields__) <= set(keys) <= {*PolicySummary.__struct_fields__, *Setting.__struct_fields__}
+    assert set(Figures.__struct_fields__) <= set(keys) <= {*PolicySummary.__struct_fields__, *TrialFigures.__struct_fields__}
 
 
 def test_every_shown_metric_has_its_words() -> None:

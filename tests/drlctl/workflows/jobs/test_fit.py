@@ -69,7 +69,7 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (("--set=fit.transfer.frozen=2",), 78, "a base needs transfer.checkpoint"),
         (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),
         (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
-        (("--running", "--compare", "--name", "one"), 2, "leave out --compare, --name"),
+        (("--running", "--clients", "2", "--name", "one"), 2, "leave out --clients, --name"),
     ):
         ran = run_here("fit", "calm", *options, cwd=tmp_path)
         assert ran.returncode == code, (options, ran.stderr)
@@ -154,7 +154,7 @@ def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Path) -> None:
     """Ctrl-C ends a run and its nodes, with exit code 130."""
-    command = [sys.executable, "-m", "drlctl", "fit", "calm", "--compare", "--clients", "2", "--out", str(tmp_path), "--name", "cut"]
+    command = [sys.executable, "-m", "drlctl", "study", "fit", "calm", "--clients", "2", "--out", str(tmp_path), "--name", "cut"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT) as process:
         assert process.stderr is not None
         assert "starting nodes" in process.stderr.readline()

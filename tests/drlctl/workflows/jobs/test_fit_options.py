@@ -28,8 +28,6 @@ data = { num_clients = 2, partition = "iid" }
         (("--set=fit.aggregator=median", "--architecture", "gossip"), "fit.aggregator has an effect only with --architecture federated"),
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
         (("--running", "--set=topology.num_edges=2"), "leave out topology.num_edges"),
-        (("--architecture", "split", "--compare"), "leave out --architecture"),
-        (("--set=fit.cut=1", "--set=fit.air.snr_db=2", "--compare"), "leave out fit.cut, fit.air.snr_db"),
         (("--state", "x.json"), "only with --running"),
     ],
 )
@@ -67,3 +65,9 @@ def test_split_jobs_and_sensor_data_have_defaults() -> None:
     sensors = as_settings(data="sensors:phones")
     assert load_job_scenario("calm", sensors).fit.network.factory == SENSOR_NETWORK
     assert load_job_scenario("calm", [*sensors, "fit.network.factory=mine:Net"]).fit.network.factory == "mine:Net"
+
+
+def test_a_study_refuses_the_keys_that_it_varies(run_here: RunHere, tmp_path: Path) -> None:
+    done = run_here("study", "fit", "--set=fit.cut=1", "--set=fit.air.snr_db=2", cwd=tmp_path)
+    assert done.returncode == 2
+    assert "leave out fit.cut, fit.air.snr_db" in " ".join(done.stderr.split())

@@ -34,9 +34,11 @@ def test_a_profile_from_a_table(run_here: RunHere, tmp_path: Path) -> None:
 def test_a_replay(run_here: RunHere, tmp_path: Path) -> None:
     for name, text in {"net.csv": TABLE, "replay.toml": REPLAY}.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
-    done = run_here("replay", ".", "--policy", "queue-price", "--json", cwd=tmp_path)
+    done = run_here("study", "replay", ".", "--policy", "queue-price", "--name", "paper", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert [row["name"] for row in json.loads(done.stdout)[0]["rows"]] == ["device", "greedy", "queue-price"]
-    assert "PORTEND" in run_here("replay", cwd=tmp_path).stdout
-    missing = run_here("replay", "portend", cwd=tmp_path)
+    assert run_here("report", "runs/paper", "--json", cwd=tmp_path).stdout == done.stdout
+    assert "greedy is" in (tmp_path / "runs" / "paper" / "report.html").read_text(encoding="utf-8")
+    assert "PORTEND" in run_here("study", "replay", cwd=tmp_path).stdout
+    missing = run_here("study", "replay", "portend", cwd=tmp_path)
     assert (missing.returncode, "https://github.com/" in missing.stderr) == (65, True)

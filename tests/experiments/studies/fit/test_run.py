@@ -8,8 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.run import FitLedger, FitRun, LeftOut, missing_jobs, print_run
+from drlctl.experiments.studies.fit.report import fit_report, missing_jobs
+from drlctl.experiments.studies.fit.run import FitLedger, FitRun, LeftOut
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
 from tests.experiments.studies.fit.summaries import make_summary
@@ -92,7 +94,7 @@ def test_jobs_that_are_missing_in_the_table_are_named_below_it() -> None:
     partial = msgspec.structs.replace(run, left_out=(LeftOut(name="second", reason="no such cut"),), unplayed=("third", "fourth"))
     assert missing_jobs(partial) == ["left out: second: no such cut", "not finished: third, fourth"]
     stream = io.StringIO()
-    print_run(partial, stream)
+    print_report(fit_report(partial, {}), stream)
     lines = stream.getvalue().splitlines()
     assert lines[0] == "a link"
     assert any(line.startswith("first") for line in lines)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.experiments.studies.fit.summary import HEADER, fit_grid, fit_legend, summarise_fit
+from drlctl.experiments.studies.fit.report import COLUMNS, LEGEND, fit_grid
+from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.experiments.studies.fit.variants import every_variant
 from drlctl.runtime.messages import (
     AirSpec,
@@ -96,6 +97,6 @@ def test_a_summary_says_that_secure_aggregation_was_on_and_what_it_cost() -> Non
 
 def test_the_legend_explains_all_columns() -> None:
     """The legend explains all columns, and `to target` for jobs without a target."""
-    legend = " ".join(fit_legend())
+    legend = " ".join(map(" ".join, LEGEND))
     assert all(word in legend for word in ("seconds", "compute", "transfer", "waiting", "raw", "MODELLED", "missing", "99%"))
-    assert {"s to target", "kB to target"} <= set(HEADER)
+    assert {"s to target", "kB to target"} <= set(COLUMNS)

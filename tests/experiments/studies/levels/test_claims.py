@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 
 import pytest
 
+from drlctl.experiments.output.page import write_page
+from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.levels.claims import (
     CLAIMS,
@@ -14,16 +18,14 @@ from drlctl.experiments.studies.levels.claims import (
     find_all,
     holds_but_for_returns,
     overall,
-    show_bytes,
-    show_joules,
-    show_seconds,
+    show,
 )
-from drlctl.experiments.studies.levels.measures import LevelSummary, Measures, Served, inference_measures, training_measures
-from drlctl.experiments.studies.levels.page import PAGE_NAME, PLOT_NAME, write_level_page
+from drlctl.experiments.studies.levels.measures import LevelSummary, Measures, inference_measures, training_measures
+from drlctl.experiments.studies.levels.report import LevelsRun, level_grid, level_report
 from drlctl.experiments.studies.levels.scale import LEVELS
-from drlctl.experiments.studies.levels.table import HEADER, claim_lines, level_grid
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Breakdown, Outcome
+from drlctl.runtime.messages import Breakdown
+from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.fit.summaries import make_summary
 
 LESS = Claim(quantity="offloaded_bytes", words="the amount offloaded falls", rises=False)
@@ -43,6 +45,12 @@ def make_level(index: int) -> LevelSummary:
         key=level.key, name=level.name, trained="somehow", placement="somewhere", training=measures, inference=measures, latency_s=0.1,
         requests=10, failed=0, served_accuracy=0.9, accuracy_range=(0.9, 0.9),
     )  # fmt: skip
+
+
+def make_run() -> LevelsRun:
+    levels = tuple(make_level(index) for index in range(7))
+    notes = ("the host was busy",)
+    return LevelsRun(folder="", info="the <job>", emulated=("wan: EMULATED",), levels=levels, findings=find_all(levels), notes=notes)
 
 
 def test_a_claim_that_holds_at_every_step_is_borne_out() -> None:
@@ -90,15 +98,18 @@ def test_every_claim_is_held_against_training_and_inference() -> None:
     assert {one.verdict for one in findings} == {"borne out"}
     assert overall(findings).startswith("Of 7 claims about higher levels, the measurements bear out 7 for training and 7 for inference")
     assert overall(findings).endswith("they bear out 7 for inference.")
-    lines = claim_lines(findings)
-    assert len(lines) == 3 * len(CLAIMS) + 1
-    assert lines[1] == "  training:  borne out: 6 B at cloud, 0 at level 6"
+    stream = io.StringIO()
+    print_report(level_report(make_run()), stream)
+    lines = stream.getvalue().splitlines()
+    first = lines.index(f"{CLAIMS[0].words}:")
+    assert lines.index(overall(findings)) == first + 3 * len(CLAIMS)
+    assert lines[first + 1] == "  training:  borne out: 6 B at cloud, 0 at level 6"
 
 
 def test_the_table_has_two_rows_a_level() -> None:
     """The table has a row for training and one for inference at each level."""
     grid = level_grid([make_level(0), make_level(6)])
-    assert all(len(row) == len(HEADER) for row in grid.rows)
+    assert all(len(row) == len(grid.header) for row in grid.rows)
     assert [row[-1] for row in grid.rows] == ["somehow", "somewhere"] * 2
     assert grid.rows[0][1:-1] == ("90.0%", "6 B", "2 links", "6.0 s", "1.0 s", "1.0 J", "6 B", "6 B")
     assert grid.rows[3][7] == "0.00"
@@ -107,13 +118,12 @@ def test_the_table_has_two_rows_a_level() -> None:
 def test_requests_are_summed_up_by_hand() -> None:
     """Figures of inference are means of bytes, energy and leakage, medians of times, and a failure counts as wrong."""
 
-    def served(request: int, status: str, seconds: float, correct: bool) -> Served:
+    def served(request: int, status: str, seconds: float, correct: bool) -> Record:
         breakdown = Breakdown(transfer_s=(seconds, seconds), compute_s=(seconds, 0.0, seconds))
-        outcome = Outcome(
+        return make_record(
             request_id=request, status=status, latency_s=4 * seconds, breakdown=breakdown, energy_joules=seconds, link_bytes=(100, 10),
-            down_bytes=(5, 5),
+            down_bytes=(5, 5), correct=correct, leakage=0.5,
         )  # fmt: skip
-        return Served(level="1", request=request, example=0, correct=correct, leakage=0.5, outcome=outcome)
 
     measures = inference_measures([served(0, "ok", 1.0, True), served(1, "ok", 3.0, True), served(2, "deadline", 8.0, False)])
     assert measures == Measures(
@@ -133,25 +143,22 @@ def test_a_training_job_is_summed_up_by_its_kpis() -> None:
 
 def test_figures_are_written_with_units_that_fit() -> None:
     """Values are printed with a suitable prefix of their unit."""
-    assert [show_bytes(value) for value in (0, 412, 4096, 3_240_000)] == ["0", "412 B", "4.1 kB", "3.24 MB"]
-    assert [show_seconds(value) for value in (0, 0.0063, 21.44)] == ["0", "6.3 ms", "21.4 s"]
-    assert [show_joules(value) for value in (0, 0.0312, 212)] == ["0", "31.2 mJ", "212.0 J"]
+    assert [show("training", "wan_bytes", value) for value in (0, 412, 4096, 3_240_000)] == ["0", "412 B", "4.1 kB", "3.24 MB"]
+    assert [show("training", "compute_s", value) for value in (0, 0.0063, 21.44)] == ["0", "6.3 ms", "21.4 s"]
+    assert [show("training", "device_joules", value) for value in (0, 0.0312, 212)] == ["0", "31.2 mJ", "212.0 J"]
 
 
 @pytest.mark.slow
 def test_the_page_is_whole(tmp_path: Path) -> None:
     """The page has all levels, all claims with verdicts and the plot, and loads nothing from elsewhere."""
-    levels = [make_level(index) for index in range(7)]
-    findings = find_all(levels)
-    folder = RunFolder(tmp_path / "<run>")
-    path = write_level_page(folder, levels, findings, "the job of the run", ["wan: EMULATED"], ["the host was busy"])
-    assert path == folder.path / PAGE_NAME
-    text = path.read_text(encoding="utf-8")
+    folder = RunFolder(tmp_path)
+    write_page(level_report(make_run()), folder.report, folder.plots)
+    text = folder.report.read_text(encoding="utf-8")
     for level in LEVELS:
         assert level.name in text
     for claim in CLAIMS:
         assert claim.words in text
     assert "the host was busy" in text
-    assert "&lt;run&gt;" in text
+    assert "&lt;job&gt;" in text
     assert "http" not in text.replace("http-equiv", "")
-    assert {path.name for path in folder.plots.iterdir()} == {f"{PLOT_NAME}.{kind}" for kind in ("png", "pdf", "svg")}
+    assert {path.name for path in folder.plots.iterdir()} == {f"levels.{kind}" for kind in ("png", "pdf", "svg")}

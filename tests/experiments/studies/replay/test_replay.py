@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.experiments.studies.replay.outcome import grid, verdicts
 from drlctl.experiments.studies.replay.play import PlayedExperiment, play
+from drlctl.experiments.studies.replay.report import grid, verdicts
 from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 

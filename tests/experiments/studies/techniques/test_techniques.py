@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import io
+
 import msgspec
 import pytest
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import results_of
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.studies.techniques.effects import change_of, effects, lost_notice, setting_of
-from drlctl.experiments.studies.techniques.table import effect_grid, legend
+from drlctl.experiments.studies.techniques.effects import change_of, effects, setting_of
+from drlctl.experiments.studies.techniques.report import effect_grid, lost_notice, technique_report
 from drlctl.experiments.studies.techniques.trials import Technique, all_techniques, decision_techniques, node_techniques, sharing_techniques
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
@@ -166,6 +169,8 @@ def test_the_legend_says_what_each_is(cost_model: CostModel) -> None:
     """The legend has a line for every technique."""
     techniques = decision_techniques(make_fixed_scenario(), cost_model)
     policies = [name for technique in techniques for name in technique.policy_names]
-    lines = legend(effects(techniques, [make_record(policy=name) for name in policies]))
+    stream = io.StringIO()
+    print_report(technique_report(effects(techniques, [make_record(policy=name) for name in policies]), make_fixed_scenario()), stream)
+    lines = stream.getvalue().splitlines()
     for technique in techniques:
         assert any(line.startswith(technique.name) and technique.what in line for line in lines)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.experiments.studies.video.knobs import View
+from drlctl.experiments.studies.video.knobs import FrameView
 from drlctl.experiments.studies.video.measure import Analysis
 
 BLANK = np.zeros((1, 4), dtype=bool)
@@ -31,9 +31,9 @@ class Script:
 
     def __init__(self, pace: int | Sequence[int]) -> None:
         self.pace = pace
-        self.asked: list[tuple[View, int]] = []
+        self.asked: list[tuple[FrameView, int]] = []
 
-    def __call__(self, view: View, frame: int) -> Analysis:
+    def __call__(self, view: FrameView, frame: int) -> Analysis:
         self.asked.append((view, frame))
         joules = 4.0 / view.scale / (2 if view.region == "busy" else 1)
         place = frame // self.pace if isinstance(self.pace, int) else self.pace[frame]

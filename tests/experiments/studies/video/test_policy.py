@@ -6,19 +6,19 @@ import numpy as np
 import pytest
 
 from drlctl.experiments.studies.video.agreement import f1
-from drlctl.experiments.studies.video.knobs import GOLDEN, Knobs, Setting, View
-from drlctl.experiments.studies.video.measure import Cost, Measured, cost_of, measure
+from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
+from drlctl.experiments.studies.video.measure import Cost, MeasuredSetting, cost_of, measure
 from drlctl.experiments.studies.video.policy import Reprofiling, cheapest, most_promising
 from drlctl.experiments.studies.video.strategies import run_fixed, run_oracle, run_reprofiled, survey
 from tests.experiments.studies.video.scripted import BLANK, Script, analysis, cells
 
 VIEWS, SETTINGS = Knobs().views, Knobs().settings
-BUSY = Setting(view=View(region="busy"))
-BUSY_HALVED = Setting(view=View(region="busy"), interval=2)
+BUSY = KnobSetting(view=FrameView(region="busy"))
+BUSY_HALVED = KnobSetting(view=FrameView(region="busy"), interval=2)
 
 
-def measured(setting: Setting, accuracy: float, joules: float, num_bytes: float = 0.0) -> Measured:
-    return Measured(setting=setting, accuracy=accuracy, cost=Cost(energy_joules=joules, uplink_bytes=num_bytes, compute_s=0.0))
+def measured(setting: KnobSetting, accuracy: float, joules: float, num_bytes: float = 0.0) -> MeasuredSetting:
+    return MeasuredSetting(setting=setting, accuracy=accuracy, cost=Cost(energy_joules=joules, uplink_bytes=num_bytes, compute_s=0.0))
 
 
 def test_the_cheapest_that_holds_is_chosen() -> None:
@@ -49,7 +49,7 @@ def test_candidates_are_sorted_by_target_and_cost() -> None:
 def test_settings_are_measured_by_hand() -> None:
     """A setting that skips frames has hand-computed accuracy and cost."""
     samples = {GOLDEN.view: [analysis(cells(frame // 2), 4.0) for frame in range(4)]}
-    (third,) = measure([Setting(interval=3)], samples, BLANK)
+    (third,) = measure([KnobSetting(interval=3)], samples, BLANK)
     assert third.accuracy == pytest.approx(3 / 4)
     assert third.cost == Cost(energy_joules=2.0, uplink_bytes=200.0, compute_s=pytest.approx(0.2))
 
@@ -61,7 +61,7 @@ def test_a_failed_look_repeats_the_last_answer_and_is_paid() -> None:
     assert (busy.accuracy, busy.cost.energy_joules) == (1.0, 1.0)
 
 
-def learnt_from(script: Script, num_frames: int) -> tuple[Measured, ...]:
+def learnt_from(script: Script, num_frames: int) -> tuple[MeasuredSetting, ...]:
     return measure(SETTINGS, survey(VIEWS, range(num_frames), script), BLANK)
 
 
@@ -71,7 +71,7 @@ def test_reprofiling_adapts_to_a_changed_scene() -> None:
     learnt = learnt_from(Script([0] * 6), 6)
     moving = [*range(12), *([3] * 12)]
     fixed = cheapest(learnt, policy.target, policy.cost)
-    assert fixed == Setting(view=View(region="busy"), interval=3)
+    assert fixed == KnobSetting(view=FrameView(region="busy"), interval=3)
     golden = run_fixed("golden", GOLDEN, range(24), Script(moving), BLANK)
     still = run_fixed("fixed", fixed, range(24), Script(moving), BLANK)
     result = run_reprofiled("reprofiled", policy, learnt, range(24), Script(moving), BLANK)
@@ -86,8 +86,10 @@ def test_measuring_is_paid_for() -> None:
     learnt, script = learnt_from(Script([0] * 6), 6), Script([0] * 6)
     result = run_reprofiled("reprofiled", policy, learnt, range(6), script, BLANK)
     kept_views = dict.fromkeys(setting.view for setting in most_promising(learnt, policy))
-    assert list(kept_views) == [View(region="busy"), GOLDEN.view]
-    assert script.asked == [(view, frame) for view in (GOLDEN.view, View(region="busy")) for frame in range(4)] + [(View(region="busy"), 4)]
+    assert list(kept_views) == [FrameView(region="busy"), GOLDEN.view]
+    assert script.asked == [(view, frame) for view in (GOLDEN.view, FrameView(region="busy")) for frame in range(4)] + [
+        (FrameView(region="busy"), 4)
+    ]
     assert result.num_profiling == 8
     assert cost_of(result.analyses, 6).energy_joules == pytest.approx((4 * 4.0 + 5 * 2.0) / 6)
 
@@ -107,7 +109,7 @@ def test_the_oracle_reaches_the_target_at_least_cost() -> None:
     moving = [*range(6), *([1] * 6)]
     policy = Reprofiling(target=0.95, window=6, calibration=4)
     oracle = run_oracle("oracle", policy, SETTINGS, survey(VIEWS, range(12), Script(moving)), BLANK)
-    assert oracle.settings == (BUSY, Setting(view=View(region="busy"), interval=3))
+    assert oracle.settings == (BUSY, KnobSetting(view=FrameView(region="busy"), interval=3))
     assert cost_of(oracle.analyses, 12).energy_joules == pytest.approx((6 * 2.0 + 2 * 2.0) / 12)
     golden = run_fixed("golden", GOLDEN, range(12), Script(moving), BLANK)
     assert np.array_equal(golden.reports, oracle.reports)

@@ -1,13 +1,14 @@
-"""Test of the page of `drlctl fit --compare`."""
+"""Test of the page of `drlctl study fit`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.studies.fit.page import write_fit_page
-from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.experiments.output.page import write_page
+from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.studies.fit.report import fit_report
+from drlctl.experiments.studies.fit.run import FitLedger, read_fit_run
 from drlctl.runtime.messages import AirCost, AirSpec, FitJob, RoundRecord, StragglerSpec
 
 JOBS = (
@@ -28,13 +29,18 @@ def records(job: FitJob) -> list[RoundRecord]:
     return [RoundRecord(round=number, tau=1, at_s=number, clients=(), loss=1.0, accuracy=number / 3, air=air, **times) for number in (1, 2)]
 
 
+def page_of(folder: RunFolder) -> str:
+    write_page(fit_report(*read_fit_run(folder)), folder.report, folder.plots)
+    return folder.report.read_text(encoding="utf-8")
+
+
 def test_both_techniques_are_beside_fedavg(tmp_path: Path) -> None:
     """The page has a figure for each, and says what is modelled."""
-    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "fit", "--compare"], seeds=(1,), name="compared")
+    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "study", "fit"], seeds=(1,), name="compared")
     ledger = FitLedger(folder, JOBS, ())
     for job in JOBS:
         ledger.add(job, records(job))
-    text = write_fit_page(folder, ledger.run).read_text(encoding="utf-8")
+    text = page_of(folder)
     assert text.count("<img") == 2
     assert all(job.name in text for job in JOBS)
     assert "quiet (modelled air)" in text
@@ -46,4 +52,4 @@ def test_a_run_without_fedavg_has_only_the_table(tmp_path: Path) -> None:
     folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "fit"], seeds=(1,), name="other")
     ledger = FitLedger(folder, JOBS[1:], ())
     ledger.add(JOBS[1], records(JOBS[1]))
-    assert "<img" not in write_fit_page(folder, ledger.run).read_text(encoding="utf-8")
+    assert "<img" not in page_of(folder)

@@ -1,13 +1,29 @@
-"""The outcome of a replay: the paper's figures beside the simulated ones, and who is ahead by how much."""
+"""The report of a replay: the paper's figures beside the simulated ones, and who is ahead by how much."""
 
 from __future__ import annotations
 
-from drlctl.experiments.output.report import Grid
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
 from drlctl.experiments.studies.replay.measures import MEASURES
 from drlctl.experiments.studies.replay.play import PlayedExperiment, PlayedRow
+from drlctl.experiments.studies.replay.settings import Replay
 
 EQUAL = 0.005
 """Smaller relative differences are none."""
+
+
+def replay_report(replay: Replay, played: Sequence[PlayedExperiment]) -> Report:
+    """A table for each experiment, who is ahead, and the assumptions."""
+    sections = [Section("", [Text([replay.title])], only="terminal"), Section("", [Text([replay.paper], "soft")])]
+    for number, each in enumerate(played, 1):
+        name = f"experiment-{number}"
+        sections.append(Section("", [Text([each.name], "headline"), replace(grid(each), name=name), Sheet(name, each.rows)]))
+    sections.append(Section("Who is ahead", [Text([line for each in played for line in verdicts(each)], "list")]))
+    sections.append(Section("", [Text(replay.assumptions, "note", "Assumptions")]))
+    return Report(replay.title, sections)
 
 
 def grid(played: PlayedExperiment) -> Grid:

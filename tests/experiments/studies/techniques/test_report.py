@@ -5,11 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.envs.scenario import Scenario
+from drlctl.experiments.output.page import write_page
 from drlctl.experiments.results.columns import results_of
 from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.results.stats import Estimate
 from drlctl.experiments.studies.techniques.effects import Change, Effect, setting_of
-from drlctl.experiments.studies.techniques.page import PAGE_NAME, PLOT_NAME, write_technique_page
+from drlctl.experiments.studies.techniques.report import technique_report
 from tests.experiments.results.test_records import make_record
 
 
@@ -26,12 +27,11 @@ def test_it_shows_every_technique(tmp_path: Path) -> None:
     folder = create_run(tmp_path, scenario, command=["drlctl", "techniques"], seeds=(1,), name="shown")
     far = Estimate(mean=9.0, low=8.0, high=12.0)
     effects = [make_effect("codec $x$", latency=far), make_effect("cache", accuracy=None, energy=None, link_bytes=None)]
-    path = write_technique_page(folder, scenario, effects)
-    assert path == folder.path / PAGE_NAME
-    text = path.read_text(encoding="utf-8")
+    write_page(technique_report(effects, scenario), folder.report, folder.plots)
+    text = folder.report.read_text(encoding="utf-8")
     for effect in effects:
         assert effect.technique in text
         assert effect.what in text
     assert "&lt;calm&gt;" in text
     assert "http" not in text.replace("http-equiv", "")
-    assert {path.name for path in folder.plots.iterdir()} == {f"{PLOT_NAME}.{kind}" for kind in ("png", "pdf", "svg")}
+    assert {path.name for path in folder.plots.iterdir()} == {f"techniques.{kind}" for kind in ("png", "pdf", "svg")}

@@ -1,0 +1,103 @@
+"""The report of training jobs: a row for each, and figures of the techniques that were run beside FedAvg."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.studies.fit.run import FitRun
+from drlctl.experiments.studies.fit.summary import NEAR_BEST, FitSummary
+from drlctl.runtime.messages import RoundRecord
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+FEDERATED = "federated"
+"""Name of the job that the others are compared with."""
+STRAGGLERS = (
+    "FedAvg (federated) waits for all clients in every round, the others for all but the slowest."
+    " Nobody is stopped or slowed here, so the figure shows what that costs when it is not needed."
+)
+AIR = "MODELLED: the server gets only the noisy sum of the updates, over fading channels. Dashed: FedAvg with ordinary uploads."
+
+COLUMNS: dict[str, Callable[[FitSummary], str]] = {
+    "accuracy": lambda job: f"{job.accuracy:.1%}" if job.accuracy is not None else "",
+    "s to target": lambda job: f"{job.reached.seconds:.1f}" if job.reached is not None else "never",
+    "seconds": lambda job: f"{job.seconds:.1f}",
+    "uplink up kB": lambda job: f"{job.uplink_up_bytes / 1e3:.1f}",
+    "energy J": lambda job: f"{job.device_joules:.1f}",
+    "rounds": lambda job: str(job.rounds),
+    "tau": lambda job: job.tau,
+    "compute s": lambda job: f"{job.compute_s:.1f}",
+    "transfer s": lambda job: f"{job.transfer_s:.1f}",
+    "waiting s": lambda job: f"{job.waiting_s:.1f}",
+    "uplink down kB": lambda job: f"{job.uplink_down_bytes / 1e3:.1f}",
+    "wan up kB": lambda job: f"{job.wan_up_bytes / 1e3:.1f}",
+    "kB to target": lambda job: f"{job.reached.uplink_bytes / 1e3:.0f}" if job.reached is not None else "",
+    "raw kB": lambda job: f"{job.raw_bytes / 1e3:.1f}",
+    "epsilon": lambda job: f"{job.epsilon:.2f}" if job.epsilon is not None else "",
+    "missing": lambda job: str(job.missing),
+}
+LEGEND = (
+    ("tau", "local steps per round"),
+    ("to target", f"until the target accuracy, or, for a job without one, until {NEAR_BEST:.0%} of its best accuracy; kB: up and down"),
+    ("seconds", "from the start of the job to the last weights, joining included, and evaluations where rounds waited for them"),
+    ("compute, transfer", "of the slowest client of each round; waiting: the rest of the time until the last update arrived"),
+    ("kB", "bytes of frames, all clients and rounds together; raw: examples that left their owner"),
+    ("energy", "all devices, MODELLED; missing: answers that never arrived"),
+    ("(modelled air)", "the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates"),
+)
+
+
+def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
+    """The report of a run.  `rounds` by job are only for the figures."""
+    return Report(
+        "Training on the nodes",
+        [
+            Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
+            Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
+            Section("Columns", [Facts(LEGEND)]),
+        ],
+    )
+
+
+def fit_grid(jobs: Sequence[FitSummary]) -> Grid:
+    """A row for each job."""
+    rows = tuple((_label(job), *(cell(job) for cell in COLUMNS.values())) for job in jobs)
+    return Grid(name="jobs", header=("job", *COLUMNS), rows=rows)
+
+
+def missing_jobs(run: FitRun) -> list[str]:
+    """A line for each job that failed, and one for those that did not finish."""
+    lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
+    return [*lines, f"not finished: {', '.join(run.unplayed)}"] if run.unplayed else lines
+
+
+def _label(job: FitSummary) -> str:
+    if job.air is not None:
+        return f"{job.name} (modelled air)"
+    return f"{job.name} (secure)" if job.secure_aggregation and "secure" not in job.name else job.name
+
+
+def _plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:
+    federated = next((job for job in jobs if job.name == FEDERATED), None)
+    if federated is None or federated.accuracy is None:
+        return []
+
+    def stragglers() -> Figure | None:
+        from drlctl.experiments.studies.fit.figures import accuracy_over_time
+
+        names = [job.name for job in jobs if job.stragglers and job.name in rounds]
+        return accuracy_over_time({name: rounds[name] for name in (FEDERATED, *names)}) if names else None
+
+    def air() -> Figure | None:
+        from drlctl.experiments.studies.fit.figures import over_the_air
+
+        sent = [job for job in jobs if job.air is not None]
+        return over_the_air(sent, federated) if sent else None
+
+    return [
+        Plot(name="stragglers", title="Gradient coding and its alternatives", caption=STRAGGLERS, draw=stragglers),
+        Plot(name="over-the-air", title="Over-the-air aggregation (modelled)", caption=AIR, draw=air),
+    ]

@@ -1,0 +1,62 @@
+"""The report of the techniques: a table of each off and on, and a figure of the changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.results.metrics import metrics_in, metrics_legend
+from drlctl.experiments.studies.techniques.effects import Effect
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+CAPTION = (
+    "On minus off for each technique, over the same requests, with 95 % intervals. Grey bars are better, hatched bars are worse."
+    " Very long bars are cut off; the numbers beside them are not. A request without an answer counts as wrong."
+)
+LATENCY_CHANGE = ("latency change", "geometric mean of on/off over the same requests, with its 95 % interval")
+
+
+def technique_report(effects: Sequence[Effect], scenario: Scenario) -> Report:
+    """The report of these effects, which were measured on `scenario`."""
+
+    def draw() -> Figure:
+        from drlctl.experiments.studies.techniques.figures import technique_changes
+
+        return technique_changes(effects)
+
+    blocks = f"{len(scenario.evaluation.seeds)} blocks of {scenario.evaluation.num_requests}"
+    info = f"{scenario.model} on {scenario.name}: each technique was off and on for the same live requests, in turns; {blocks}."
+    return Report(
+        "Techniques, off and on",
+        [
+            Section("", [Text([info, *scenario.topology.emulation_notice()], "soft")]),
+            Section("Changes", [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)]),
+            Section("Metrics", [effect_grid(effects), Sheet("techniques", effects)]),
+            Section("What is switched on", [Facts([(effect.technique, effect.what) for effect in effects])]),
+            Section("Columns", [Facts([LATENCY_CHANGE, *metrics_legend("techniques")])]),
+            Section("Failed episodes", [Text(lost_notice(effects), "list")]),
+        ],
+    )
+
+
+def effect_grid(effects: Sequence[Effect]) -> Grid:
+    """Two rows for each technique, off and on; the change of latency is in the second."""
+    metrics = metrics_in("techniques")
+    rows = []
+    for effect in effects:
+        latency = effect.change.latency
+        change = f"{latency.mean:+.0%} ({latency.low:+.0%} to {latency.high:+.0%})"
+        for state, text, figures in (("off", "", effect.off), ("on", change, effect.on)):
+            rows.append((f"{effect.technique}: {state}", text, *(metric.cell(figures) for metric in metrics), figures.decision))
+    header = ("technique", "latency change", *(metric.title for metric in metrics), "decision")
+    return Grid(name="techniques", header=header, rows=tuple(rows))
+
+
+def lost_notice(effects: Sequence[Effect]) -> list[str]:
+    """One line for each failed episode, and a note on the consequence."""
+    lost = [f"failed: {failure.policy}, seed {failure.seed}: {failure.error}" for effect in effects for failure in effect.lost]
+    return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"] if lost else []
