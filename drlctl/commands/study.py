@@ -176,9 +176,9 @@ def video(
     from drlctl.console.output import ProgressLine
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.video.policy import Reprofiling
+    from drlctl.experiments.studies.video.run import run_video
     from drlctl.runtime.errors import InvalidDataset, InvalidInput
     from drlctl.runtime.files import data_dir
-    from drlctl.workflows.studies.video import run_video
 
     try:
         policy = Reprofiling(target=target, cost=cost, window=window, calibration=calibration, num_kept=keep)

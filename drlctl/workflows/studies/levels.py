@@ -15,6 +15,7 @@ from drlctl.experiments.studies.levels.claims import find_all
 from drlctl.experiments.studies.levels.measures import LevelSummary, summarise_level
 from drlctl.experiments.studies.levels.report import LevelsRun
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, at_fixed_pace, training_jobs
+from drlctl.experiments.studies.levels.serving import serve_levels
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.files import write_json
@@ -27,7 +28,6 @@ from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.export import check_servable, export_job, share_references
 from drlctl.workflows.jobs.fit_checks import check_jobs
 from drlctl.workflows.jobs.fitting import fit
-from drlctl.workflows.studies.level_serving import serve_levels
 
 TRAINED = 0.65
 EXPORTED = 0.8

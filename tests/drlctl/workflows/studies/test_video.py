@@ -13,7 +13,7 @@ from drlctl.experiments.studies.reports import read_report
 from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
 from drlctl.experiments.studies.video.policy import Reprofiling
 from drlctl.experiments.studies.video.report import VideoRun
-from drlctl.workflows.studies.video import run_video
+from drlctl.experiments.studies.video.run import run_video
 from tests.drlctl.conftest import RunHere
 from tests.experiments.studies.video.highway import HEIGHT, WIDTH, draw_highway
 

@@ -18,6 +18,7 @@ from drlctl.envs.objective import cost_terms
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.running.device_session import device_session
 from drlctl.experiments.running.make_records import record_of
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Level, Place, placement
 from drlctl.runtime.artifacts.examples import load_sample
@@ -27,7 +28,6 @@ from drlctl.runtime.profiling.profiler import cut_leakage
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
-from drlctl.workflows.studies.nodes import device_session
 
 DEADLINE_S = 10.0
 """Deadline of a request; so long that no latency is cut off."""

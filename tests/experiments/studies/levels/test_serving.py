@@ -11,12 +11,12 @@ from drlctl.experiments.results.records import by_policy, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.levels.measures import inference_measures
 from drlctl.experiments.studies.levels.scale import LEVELS
+from drlctl.experiments.studies.levels.serving import serve_levels
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.export import check_servable
 from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.workflows.studies.level_serving import serve_levels
 
 pytestmark = pytest.mark.live
 

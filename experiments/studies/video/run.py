@@ -8,6 +8,7 @@ import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.running.device_session import device_session
 from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.frames import load_frames
 from drlctl.experiments.studies.video.geometry import CELL
@@ -22,7 +23,6 @@ from drlctl.runtime.extras import require
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.progress import Progress, between
-from drlctl.workflows.studies.nodes import device_session
 
 TEACHING_END = 0.4
 """Share of training in the progress."""
