@@ -219,15 +219,18 @@ def replay(
     They use the paper's own measurements.  The published figures are printed beside the simulated ones, with drlctl's policies as further
     rows.
     """
+    from drlctl.agents.heuristics import HEURISTICS
     from drlctl.console.output import ProgressLine, print_text
+    from drlctl.experiments.studies.replay.play import run_replay
     from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
-    from drlctl.workflows.studies.replay import run_replay
+    from drlctl.workflows.comparison.own_policies import import_policies
 
     if not paper:
         for shipped in shipped_replays():
             described = load_replay(shipped).replay
             print_text(f"{shipped}: {described.title}; tables: {described.tables_from}")
         return
+    factories = {**HEURISTICS, **import_policies(policy or ())}
     with ProgressLine() as progress:
-        folder = run_replay(load_replay(paper, tables), policy or (), root=out, run_name=name, progress=progress)
+        folder = run_replay(load_replay(paper, tables), factories, policy or (), root=out, run_name=name, progress=progress)
     show_run(folder, wide=wide, as_json=as_json)

@@ -36,8 +36,4 @@ def _grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
 
 def _channels_last(picture: np.ndarray) -> np.ndarray:
     """[C, H, W] as matplotlib takes it: [H, W] if grey, [H, W, 3] if coloured; of other pictures the first channel."""
-    if len(picture) == 3:
-        coloured: np.ndarray = picture.transpose(1, 2, 0)
-        return coloured
-    grey: np.ndarray = picture[0]
-    return grey
+    return np.asarray(picture.transpose(1, 2, 0) if len(picture) == 3 else picture[0])

@@ -1,1 +1,1 @@
-"""Run the studies of `drlctl study`, each into a run folder."""
+"""Run the studies that need other workflows: `techniques` needs a profile, and `levels` training jobs."""

@@ -14,6 +14,7 @@ from typing import Literal
 
 import msgspec
 
+from drlctl.experiments.studies.fit.variants import WITHOUT_UPDATES
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TIERS, Architecture, Decision, FitJob, Tier
@@ -80,10 +81,7 @@ def training_jobs(base: FitJob) -> dict[Place, FitJob]:
     tau = msgspec.structs.replace(base.tau, rule="fixed")
     plain = msgspec.structs.replace(
         base,
-        compressor="identity",
-        privacy=None,
-        transfer=None,
-        secure_aggregation=False,
+        **WITHOUT_UPDATES,
         data=msgspec.structs.replace(base.data, root_fraction=0.0),
         tau=tau,
         cut=0,

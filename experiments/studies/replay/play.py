@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -16,14 +17,17 @@ from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import changed
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.columns import Results, one_episode
+from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.experiments.studies.replay.measures import MEASURES
-from drlctl.experiments.studies.replay.settings import DecisionConfig, Experiment, Folder
+from drlctl.experiments.studies.replay.settings import FILE_NAME, DecisionConfig, Experiment, Folder
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, unknown_name
+from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile, tier_stages
 from drlctl.runtime.profiling.tables.assemble import profile_from_tables
 from drlctl.runtime.profiling.tables.cells import Row, read_rows
+from drlctl.runtime.progress import Progress
 
 PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100
@@ -54,6 +58,20 @@ class PlayedExperiment(msgspec.Struct, frozen=True, kw_only=True):
     rows: tuple[PlayedRow, ...]
 
 
+def run_replay(
+    paper: Folder, factories: Mapping[str, HeuristicFactory], more: Sequence[str], *, root: Path, run_name: str | None, progress: Progress
+) -> RunFolder:
+    """`play` every experiment, and write replay.json into a run folder."""
+    played = []
+    for index, experiment in enumerate(paper.replay.experiments):
+        progress(experiment.name, index / len(paper.replay.experiments))
+        played.append(play(paper, experiment, factories, more))
+    run = create_run(root, paper.name, seeds=[0], name=run_name)
+    write_atomically(run.path / FILE_NAME, (paper.path / FILE_NAME).read_bytes())
+    write_json(run.path / PLAYED_NAME, played)
+    return run
+
+
 def play(folder: Folder, experiment: Experiment, factories: Mapping[str, HeuristicFactory], more: Sequence[str] = ()) -> PlayedExperiment:
     """Play every row on the same requests.
 
@@ -74,27 +92,18 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
     accurate = stage.accurate(players)
     for name in policies:
         players[name] = stage.policy(name, factories, accurate)
+    baseline = experiment.rows[0].name
+    if baseline not in players:
+        raise InvalidConfig(f"the first row of {experiment.name!r}, {baseline!r}, is the baseline: give it a decision or a policy")
     played = {name: stage.run(policy) for name, policy in players.items()}
-    baseline = played.get(experiment.rows[0].name)
-    if baseline is None:
-        raise InvalidConfig(
-            f"the first row of {experiment.name!r}, {experiment.rows[0].name!r}, is the baseline: give it a decision or a policy"
-        )
 
-    def simulated(name: str) -> dict[str, float]:
-        return {key: float(MEASURES[key].compute(played[name][0], baseline[0])) for key in experiment.compare} if name in played else {}
+    def row_of(name: str, published: dict[str, float], kind: str) -> PlayedRow:
+        results, decision = played.get(name, (None, ""))
+        simulated = {key: MEASURES[key].compute(results, played[baseline][0]) for key in experiment.compare if results is not None}
+        return PlayedRow(name=name, published=published, simulated=simulated, decision=decision, kind=kind)
 
-    rows = [
-        PlayedRow(
-            name=row.name,
-            published=row.published,
-            simulated=simulated(row.name),
-            decision=played[row.name][1] if row.name in played else "",
-            kind="paper" if row.own else "other",
-        )
-        for row in experiment.rows
-    ]
-    rows += [PlayedRow(name=name, published={}, simulated=simulated(name), decision=played[name][1], kind="policy") for name in policies]
+    rows = [row_of(row.name, row.published, "paper" if row.own else "other") for row in experiment.rows]
+    rows += [row_of(name, {}, "policy") for name in policies]
     return PlayedExperiment(name=experiment.name, compare=experiment.compare, rows=tuple(rows))
 
 

@@ -11,7 +11,6 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.experiments.studies.video.agreement import f1, hold_last
 from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, KnobSetting
 
 CostName = Literal["energy", "bytes", "compute"]
@@ -55,6 +54,33 @@ class MeasuredSetting(msgspec.Struct, frozen=True, kw_only=True):
     cost: Cost
 
 
+def f1(reference: np.ndarray, reported: np.ndarray) -> float:
+    """2 TP / (2 TP + FP + FN) over all cells of all frames, both bool of one shape; 1 when both are empty.
+
+    Frames with more occupied cells have more weight.
+    Source: van Rijsbergen, "Information Retrieval", 1979, chapter 7; as the accuracy of a configuration against the
+    golden one: Jiang et al., "Chameleon", SIGCOMM 2018.
+    """
+    both = int((reference & reported).sum())
+    total = int(reference.sum()) + int(reported.sum())
+    return 2 * both / total if total else 1.0
+
+
+def hold_last(answers: Sequence[np.ndarray | None], before: np.ndarray) -> list[np.ndarray]:
+    """The report for every frame: its answer, or the last one for a skipped or failed frame; `before` until the first answer."""
+    report, last = [], before
+    for answer in answers:
+        last = last if answer is None else answer
+        report.append(last)
+    return report
+
+
+def follow(setting: KnobSetting, analyses: Sequence[Analysis], num_frames: int, before: np.ndarray) -> list[np.ndarray]:
+    """The report for each of `num_frames`, of which the setting has made these analyses.  `before` as in `hold_last`."""
+    held = hold_last([each.occupied for each in analyses], before)
+    return [held[frame // setting.interval] for frame in range(num_frames)]
+
+
 def cost_of(analyses: Sequence[Analysis], num_frames: int) -> Cost:
     """The cost of these analyses per frame of the camera."""
     return Cost(
@@ -71,6 +97,6 @@ def measure(settings: Sequence[KnobSetting], by_view: AnalysesByView, blank: np.
 
 
 def _measure(setting: KnobSetting, analyses: Sequence[Analysis], reference: np.ndarray, blank: np.ndarray) -> MeasuredSetting:
-    answers = [each.occupied if index % setting.interval == 0 else None for index, each in enumerate(analyses)]
-    accuracy = f1(reference, np.stack(hold_last(answers, blank)))
-    return MeasuredSetting(setting=setting, accuracy=accuracy, cost=cost_of(analyses[:: setting.interval], len(analyses)))
+    taken = analyses[:: setting.interval]
+    accuracy = f1(reference, np.stack(follow(setting, taken, len(analyses), blank)))
+    return MeasuredSetting(setting=setting, accuracy=accuracy, cost=cost_of(taken, len(analyses)))

@@ -11,9 +11,8 @@ import numpy as np
 from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
 from drlctl.experiments.results.columns import one_episode
 from drlctl.experiments.results.metrics import METRIC
-from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.geometry import CELL, Region
-from drlctl.experiments.studies.video.measure import Cost, MeasuredSetting, cost_of
+from drlctl.experiments.studies.video.measure import Cost, MeasuredSetting, cost_of, f1
 from drlctl.experiments.studies.video.policy import Reprofiling
 from drlctl.experiments.studies.video.strategies import StreamReport
 from drlctl.runtime.messages import Tier

@@ -9,12 +9,11 @@ import numpy as np
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.device_session import device_session
-from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.frames import load_frames
 from drlctl.experiments.studies.video.geometry import CELL
 from drlctl.experiments.studies.video.knobs import FrameView, Knobs
 from drlctl.experiments.studies.video.live import LiveCamera
-from drlctl.experiments.studies.video.measure import Analysis, measure
+from drlctl.experiments.studies.video.measure import Analysis, f1, measure
 from drlctl.experiments.studies.video.policy import Reprofiling
 from drlctl.experiments.studies.video.pseudo_labels import background, moving_pixels, occupied_cells
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, row_of

@@ -7,9 +7,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 import numpy as np
 
-from drlctl.experiments.studies.video.agreement import hold_last
 from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
-from drlctl.experiments.studies.video.measure import AnalysesByView, Analysis, MeasuredSetting, measure
+from drlctl.experiments.studies.video.measure import AnalysesByView, Analysis, MeasuredSetting, follow, hold_last, measure
 from drlctl.experiments.studies.video.policy import Reprofiling, cheapest, most_promising
 
 Analyse = Callable[[FrameView, int], Analysis]
@@ -95,5 +94,4 @@ def run_oracle(name: str, policy: Reprofiling, settings: Sequence[KnobSetting], 
 def _follow(setting: KnobSetting, frames: Sequence[int], analyse: Analyse, before: np.ndarray) -> tuple[list[Analysis], list[np.ndarray]]:
     """(analyses, reports) of one setting."""
     analyses = [analyse(setting.view, frame) for frame in frames[:: setting.interval]]
-    answers = [analyses[index // setting.interval].occupied if index % setting.interval == 0 else None for index in range(len(frames))]
-    return analyses, hold_last(answers, before)
+    return analyses, follow(setting, analyses, len(frames), before)

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from drlctl.experiments.studies.video.agreement import f1, hold_last
 from drlctl.experiments.studies.video.frames import load_frames
 from drlctl.experiments.studies.video.geometry import CELL, busy_region
+from drlctl.experiments.studies.video.measure import f1, hold_last
 from drlctl.experiments.studies.video.pseudo_labels import background, moving_pixels, occupied_cells
 
 FOLDER = Path(os.environ.get("DRLCTL_DATA", "")) / "video" / "frames"

@@ -5,9 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from drlctl.experiments.studies.video.agreement import f1
 from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
-from drlctl.experiments.studies.video.measure import Cost, MeasuredSetting, cost_of, measure
+from drlctl.experiments.studies.video.measure import Cost, MeasuredSetting, cost_of, f1, measure
 from drlctl.experiments.studies.video.policy import Reprofiling, cheapest, most_promising
 from drlctl.experiments.studies.video.strategies import run_fixed, run_oracle, run_reprofiled, survey
 from tests.experiments.studies.video.scripted import BLANK, Script, analysis, cells

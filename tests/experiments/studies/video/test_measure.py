@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.experiments.studies.video.agreement import f1, hold_last
+from drlctl.experiments.studies.video.measure import f1, hold_last
 
 EMPTY = np.zeros((2, 2), dtype=bool)
 CORNER = np.array([[1, 0], [0, 0]], dtype=bool)
