@@ -38,7 +38,9 @@ def read_own_form(rows: list[Row], config: TableConfig) -> list[Measured]:
             f" {'is' if len(missing) == 1 else 'are'} missing; the file has {', '.join(rows[0].cells)}"
         )
     chosen = of_model(rows, texts.get("model", ""), config)
-    measured = [found for row in chosen if (found := _measured(row, texts, config)) is not None]
+    used = [(row, found) for row in chosen if (found := _measured(row, texts, config)) is not None]
+    _check_machines(used)
+    measured = [found for _, found in used]
     return [*measured, *([input_of(rows[0], config.input_bytes)] if config.input_bytes else [])]
 
 
@@ -72,6 +74,18 @@ def tier_of(name: str, config: TableConfig, place: str) -> Tier | None:
         f"{place}, column 'tier': expected device, edge or cloud, got {name!r}; rename it, or say in a replay which machine is which tier:"
         f' tiers = {{ device = "{name}" }}'
     )
+
+
+def _check_machines(used: list[tuple[Row, Measured]]) -> None:
+    """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose times would be averaged."""
+    first: dict[tuple[Tier | None, str], str] = {}
+    for row, found in used:
+        machine = row.cells.get("machine", "")
+        if found.stop and (other := first.setdefault((found.tier, found.variant), machine)) != machine:
+            raise InvalidTable(
+                f"{row.place}: expected one machine as the {found.tier}, got {other!r} and {machine!r}; remove the rows of one, or choose"
+                f' among them in a description of the table: tiers = {{ {found.tier} = "{other}", ... }}'
+            )
 
 
 def _measured(row: Row, texts: dict[str, str], config: TableConfig) -> Measured | None:

@@ -129,6 +129,18 @@ device,pi,vgg16,1,2,2,0.25,50
     assert (info.stage_s["device"], info.cut_bytes) == ((0.5, 0.25), (224 * 224 * 3 * 4, 100, 50))
 
 
+@pytest.mark.parametrize("columns", ["block_index,latency_s,output_bytes", "block,seconds,bytes"], ids=["Scission", "documented"])
+def test_two_machines_of_a_tier_are_not_averaged(tmp_path: Path, columns: str) -> None:
+    text = f"tier,machine,model,{columns}\ndevice,pi,net,0,1,9\ndevice,pi,net,1,1,9\ncloud,gpu,net,1,0.01,9\ncloud,cpu,net,1,0.13,9\n"
+    with pytest.raises(InvalidTable, match="line 5: expected one machine as the cloud, got 'gpu' and 'cpu'"):
+        read(tmp_path, text)
+
+
+def test_tiers_choose_among_machines(tmp_path: Path) -> None:
+    text = "tier,machine,model,block_index,latency_s,output_bytes\ndevice,pi,net,0,1,9\ncloud,gpu,net,0,0.01,9\ncloud,cpu,net,0,0.13,9\n"
+    assert read(tmp_path, text, tiers={"device": "pi", "cloud": "gpu"}).variants["fp32"].stage_s["cloud"] == (0.01,)
+
+
 def test_dynasplit(tmp_path: Path) -> None:
     head = "accuracy,avg energy edge (J),avg latency edge (ms),avg latency cloud (ms),avg energy cloud (J),tensor size (KB),cpu-freq,layer"
     text = f"""\
