@@ -19,6 +19,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import batch_sim
 from drlctl.envs.simulation.vectorised.episode_batch import Ended
 from drlctl.envs.simulation.vectorised.simulator import POOL_SIZE
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
@@ -86,10 +87,20 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     def reset(
         self, *, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
     ) -> tuple[FeatureDict, dict[str, Any]]:
-        """Start N episodes.  An integer `seed` gives seeds seed, seed + 1, ...; seeds that are None are drawn."""
-        super().reset(seed=seed if isinstance(seed, int) else None)
-        given = [seed + index for index in range(self.num_envs)] if isinstance(seed, int) else list(seed or [None] * self.num_envs)
-        seeds = [int(self.np_random.integers(2**31)) if one is None else int(one) for one in given]
+        """Start N episodes.  An integer `seed` gives seeds seed, seed + 1, ...; seeds that are None are drawn.
+
+        Later resets without a seed follow from these seeds.  Raises InvalidInput unless there is one seed, or one for each environment.
+        """
+        if isinstance(seed, int | np.integer):
+            super().reset(seed=int(seed))
+            seeds = [int(seed) + index for index in range(self.num_envs)]
+        else:
+            given = [None] * self.num_envs if seed is None else seed
+            if len(given) != self.num_envs:
+                raise InvalidInput(f"expected one seed, or one for each of the {self.num_envs} environments, got {len(given)}")
+            seeds = [int(self.np_random.integers(2**31)) if one is None else int(one) for one in given]
+            if any(one is not None for one in given):
+                self.np_random = np.random.default_rng(seeds)
         self._observation = self._encode(self.sim.reset(seeds))
         return self._observation, {}
 

@@ -35,6 +35,7 @@ class TauEnv(OffloadWrapper):
 
     def __init__(self, env: ShapedRewards, choose: Chooser) -> None:
         super().__init__(env)
+        self._rng = np.random.default_rng()
         check_groups(self.num_envs)
         space, actions = env.single_observation_space, env.single_action_space
         assert isinstance(space, spaces.Dict)
@@ -48,8 +49,8 @@ class TauEnv(OffloadWrapper):
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
         if seed is not None:
-            self.np_random = np.random.default_rng([seed, _SALT])
-        drawn: Any = np.repeat(self.np_random.integers(2**32, size=self.num_envs // GROUP_SIZE), GROUP_SIZE).tolist()
+            self._rng = np.random.default_rng([seed, _SALT])
+        drawn: Any = np.repeat(self._rng.integers(2**32, size=self.num_envs // GROUP_SIZE), GROUP_SIZE).tolist()
         features, infos = super().reset(seed=drawn, options=options)
         return self._tau_features(features), infos
 
