@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
-import fcntl
 import os
 import shutil
 import stat
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePath
@@ -54,7 +54,7 @@ def write_atomically(path: Path, data: bytes) -> None:
 
 def open_regular(path: Path, mode: Literal["rb", "ab"]) -> BinaryIO:
     """Open a file in a folder that others can write to. Raises OSError for a pipe or a device, and for a link that would be written."""
-    more = os.O_NONBLOCK | (os.O_NOFOLLOW if mode == "ab" else 0)
+    more = getattr(os, "O_NONBLOCK", 0) | (getattr(os, "O_NOFOLLOW", 0) if mode == "ab" else 0)  # Windows has neither
     file = open(path, mode, opener=lambda name, flags: os.open(name, flags | more, 0o640))  # noqa: SIM115  # the caller closes it
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         file.close()
@@ -109,17 +109,19 @@ def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:
 
 @contextlib.contextmanager
 def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
-    """Lock a folder, or a file, which is created if needed. The system releases the lock when this process ends.
+    """Hold the lock file `path`, which is created if needed. The system releases the lock when this process ends.
 
     Raises BlockingIOError if another process has the lock and `wait` is false; OSError if the file cannot be opened.
     """
-    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT, 0o600)
-    try:
+    import filelock  # few commands need it, and it imports asyncio
+
+    with contextlib.ExitStack() as stack:
         with _if_supported():
-            fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            try:
+                stack.enter_context(filelock.FileLock(path, mode=0o600, blocking=wait))
+            except filelock.Timeout:
+                raise BlockingIOError(errno.EAGAIN, "another process has the lock", str(path)) from None
         yield
-    finally:
-        os.close(descriptor)
 
 
 def encode_json(value: object) -> bytes:
@@ -147,20 +149,8 @@ def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] 
 
 
 def cache_dir() -> Path:
-    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl.
-
-    It is in `private_temporary_dir()` for users without a home folder, such as the user ids that clusters assign to containers.
-    """
-    explicit = os.environ.get("DRLCTL_CACHE")
-    if explicit:
-        return Path(explicit)
-    base = os.environ.get("XDG_CACHE_HOME", "")
-    if os.path.isabs(base):
-        return Path(base) / "drlctl"
-    try:
-        return Path.home() / ".cache" / "drlctl"
-    except RuntimeError:
-        return private_temporary_dir() / "cache"
+    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl."""
+    return Path(os.environ.get("DRLCTL_CACHE") or user_dir("XDG_CACHE_HOME", "~/.cache") or private_temporary_dir() / "cache")
 
 
 def models_dir(cache: Path | None = None) -> Path:
@@ -170,15 +160,10 @@ def models_dir(cache: Path | None = None) -> Path:
     """
     if cache is not None:
         return cache / "models"
-    explicit = os.environ.get("DRLCTL_MODELS")
-    if explicit:
+    if explicit := os.environ.get("DRLCTL_MODELS"):
         return Path(explicit)
-    base = os.environ.get("XDG_DATA_HOME", "")
-    if not os.path.isabs(base):
-        base = os.path.expanduser("~/.local/share")
-    if os.environ.get("DRLCTL_CACHE") or not os.path.isabs(base):
-        return cache_dir() / "models"
-    return Path(base) / "drlctl" / "models"
+    own = None if os.environ.get("DRLCTL_CACHE") else user_dir("XDG_DATA_HOME", "~/.local/share")
+    return (own or cache_dir()) / "models"
 
 
 def data_dir() -> Path | None:
@@ -188,14 +173,22 @@ def data_dir() -> Path | None:
 
 
 def log_dir() -> Path:
-    """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs; for users without a home as in `cache_dir`."""
-    base = os.environ.get("XDG_STATE_HOME", "")
-    if os.path.isabs(base):
-        return Path(base) / "drlctl" / "logs"
-    try:
-        return Path.home() / ".local" / "state" / "drlctl" / "logs"
-    except RuntimeError:
-        return private_temporary_dir() / "logs"
+    """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs."""
+    return (user_dir("XDG_STATE_HOME", "~/.local/state") or private_temporary_dir()) / "logs"
+
+
+def user_dir(variable: str, default: str) -> Path | None:
+    """The folder `drlctl` in the folder that an XDG variable names, else in `default`. The rule is the same on every system.
+
+    None for users without a home folder, such as the user ids that clusters assign to containers.
+    """
+    bases = (os.environ.get(variable, ""), os.path.expanduser(default))
+    return next((Path(base) / "drlctl" for base in bases if os.path.isabs(base)), None)
+
+
+def user_id() -> int | None:
+    """The number of this process's user; None on Windows, where files have no such owner and no permission bits."""
+    return os.getuid() if hasattr(os, "getuid") else None
 
 
 def private_temporary_dir() -> Path:
@@ -203,9 +196,10 @@ def private_temporary_dir() -> Path:
 
     Raises InvalidConfig if it belongs to another user; OSError if there is no folder for temporary files.
     """
-    path = Path(tempfile.gettempdir()) / f"drlctl-{os.getuid()}"
+    user = user_id()
+    path = Path(tempfile.gettempdir()) / ("drlctl" if user is None else f"drlctl-{user}")  # TEMP is private on Windows
     path.mkdir(mode=0o700, exist_ok=True)
-    if path.is_symlink() or path.stat().st_uid != os.getuid():
+    if path.is_symlink() or user not in (None, path.stat().st_uid):
         raise InvalidConfig(f"{path} belongs to another user: remove it, or set TMPDIR to a folder of your own")
     return path
 
@@ -237,9 +231,8 @@ def _sync(directory: Path) -> None:
 
 def _exchange(first: Path, second: Path) -> bool:
     """Exchange two folders in one system call, renameat2(2); False if the kernel or the file system does not support it."""
-    try:
-        renameat2 = ctypes.CDLL(None, use_errno=True).renameat2
-    except (AttributeError, OSError):
+    renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None) if sys.platform == "linux" else None
+    if renameat2 is None:
         return False
     if renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE) == 0:
         return True

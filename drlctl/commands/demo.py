@@ -34,8 +34,10 @@ def command(
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.policies.table import print_summary
     from drlctl.runtime.extras import require
+    from drlctl.runtime.host.platforms import require_posix
 
     chosen = load_scenario(scenario, settings=settings)
+    require_posix()
     require("train", "report")
     from drlctl.workflows.demo import quickened, run_demo
 

@@ -20,7 +20,7 @@ StateOption = Annotated[
     Path | None,
     typer.Option(
         "--state",
-        help="File in which `drlctl up` publishes its addresses [default: running.json in $DRLCTL_RUNTIME or $XDG_RUNTIME_DIR/drlctl].",
+        help="File in which `drlctl up` publishes its addresses [default: running.json in $DRLCTL_RUNTIME or /tmp/drlctl-UID].",
     ),
 ]
 InsecureOption = Annotated[

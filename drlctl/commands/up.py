@@ -96,7 +96,7 @@ def command(
             note(line)
         _print_ready(system, path, logs, daemon.ready["http"] if daemon is not None else None)
         try:
-            until_stopped(Watch(system, daemon))
+            until_stopped(Watch(system, path, daemon))
         finally:
             if system.job is not None:
                 note(job_line(system.job.report))

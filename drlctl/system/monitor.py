@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from types import FrameType
 
 from drlctl.console.output import note
@@ -12,6 +13,7 @@ from drlctl.envs.system import JobReport
 from drlctl.runtime.node.launch import Process
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.restarts import Restarts, services_of
+from drlctl.system.state import restore_state
 
 CHECK_PERIOD_S = 0.5
 
@@ -19,14 +21,16 @@ CHECK_PERIOD_S = 0.5
 class Watch:
     """A periodic check of the processes and the training job.  If the job fails, that is printed once, and requests go on."""
 
-    def __init__(self, system: PublishedSystem, controller: Process | None = None) -> None:
-        """`controller`: the daemon that was started with the system."""
+    def __init__(self, system: PublishedSystem, path: Path, controller: Process | None = None) -> None:
+        """`path`: its state file.  `controller`: the daemon that was started with the system."""
         self._system, self._reported = system, False
+        self._path = path
         self._restarts = Restarts(services_of(system.nodes, controller))
 
     def __call__(self) -> None:
-        """Start processes again that have ended."""
+        """Start processes again that have ended, and write the state file again if it is gone."""
         self._restarts.check()
+        restore_state(self._system.state, self._path)
         failure = self._system.job.failure if self._system.job is not None else ""
         if failure and not self._reported:
             note(f"the training job beside the requests failed: {failure}; requests go on without it")

@@ -5,6 +5,7 @@ It is one JSON file, written atomically and removed at the end.  If a process wa
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import msgspec
 import psutil
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
-from drlctl.runtime.files import private_temporary_dir, write_json
+from drlctl.runtime.files import private_temporary_dir, user_id, write_json
 
 
 class RunningState(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,16 +35,11 @@ class RunningState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def state_path(explicit: Path | None = None) -> Path:
-    """The state file: `explicit`, else running.json in $DRLCTL_RUNTIME, $XDG_RUNTIME_DIR/drlctl or a folder of this user in /tmp."""
-    if explicit is not None:
-        return explicit
-    own = os.environ.get("DRLCTL_RUNTIME", "")
-    base = os.environ.get("XDG_RUNTIME_DIR", "")
-    if own:
-        return Path(own) / "running.json"
-    if os.path.isabs(base) and os.access(base, os.W_OK):
-        return Path(base) / "drlctl" / "running.json"
-    return private_temporary_dir() / "running.json"
+    """The state file: `explicit`, else running.json in $DRLCTL_RUNTIME or in this user's folder in /tmp.
+
+    It is not in $XDG_RUNTIME_DIR, because that is removed when the user logs out, and jobs of cron do not know it.
+    """
+    return explicit or Path(os.environ.get("DRLCTL_RUNTIME") or private_temporary_dir()) / "running.json"
 
 
 def start_s(pid: int) -> float:
@@ -70,6 +66,13 @@ def write_state(state: RunningState, path: Path) -> None:
     write_json(path, state)
 
 
+def restore_state(state: RunningState, path: Path) -> None:
+    """Publish a running system again if its file is gone, because cleaners of /tmp remove old files."""
+    with contextlib.suppress(OSError, InvalidConfig):  # the system serves without the file, and the next call tries again
+        if not path.exists():
+            write_state(state, path)
+
+
 def check_unpublished(path: Path) -> None:
     """Raise InvalidConfig if another process's running system is published there."""
     other = read_state(path)
@@ -86,7 +89,7 @@ def read_state(path: Path) -> RunningState | None:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
         raise InvalidConfig(f"{path} is not a state file: {exc}; remove it") from exc
-    if owner not in (os.getuid(), 0):
+    if user_id() is not None and owner not in (user_id(), 0):
         raise InvalidConfig(f"{path} belongs to user {owner}, so its addresses cannot be trusted; give another --state file")
     return state if _runs(state) else None
 

@@ -27,6 +27,7 @@ from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
+from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import (
     TIERS,
@@ -466,6 +467,7 @@ def launch_live(
     the first one sends the background load.  With a training job, there is a device node for each of its clients.
     Raises InvalidProfile for a model that is only a table.
     """
+    require_posix()
     if profile is not None:
         profile.check_runs_live()
     model_dirs = ensure_models(scenario.models)

@@ -19,7 +19,7 @@ from typing import Literal, get_args
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.files import locked, private_temporary_dir, read_json, write_atomically, write_json
+from drlctl.runtime.files import locked, private_temporary_dir, read_json, user_dir, user_id, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class Keyring:
             raise InvalidConfig(f"no key in {folder} ({exc.strerror}): `drlctl keys new` makes one") from exc
         except ValueError as exc:
             raise InvalidConfig(f"{folder / 'own.key'} is not a secret key: {exc}") from exc
-        if (folder / "own.key").stat().st_mode & 0o077:
+        if user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
             log.warning("other users can read the secret key %s: run chmod 600 on it, or replace it", folder / "own.key")
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
         self._by_curve_key: dict[bytes, Holder] = {}
@@ -120,11 +120,7 @@ def keys_dir() -> Path:
     """The default folder of keys: $DRLCTL_KEYS, else drlctl/keys in $XDG_CONFIG_HOME or ~/.config."""
     if explicit := os.environ.get("DRLCTL_KEYS"):
         return Path(explicit)
-    base = os.environ.get("XDG_CONFIG_HOME", "")
-    try:
-        return (Path(base) if os.path.isabs(base) else Path.home() / ".config") / "drlctl" / "keys"
-    except RuntimeError:  # a user without a home folder
-        return private_temporary_dir() / "keys"
+    return (user_dir("XDG_CONFIG_HOME", "~/.config") or private_temporary_dir()) / "keys"
 
 
 def own_key() -> OwnKey | None:
@@ -140,7 +136,7 @@ def has_key(folder: Path) -> bool:
 def make_keys(folder: Path) -> None:
     """Write a new secret key and a token into a folder. Raises InvalidConfig if it has a key."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with locked(folder):
+    with locked(folder / ".lock"):
         if has_key(folder):
             raise InvalidConfig(f"{folder} has a key already, which `drlctl keys show` prints; remove own.key there to replace it")
         write_atomically(folder / "http.token", secrets.token_urlsafe(24).encode())
@@ -172,7 +168,7 @@ def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...], scenario: 
         raise InvalidConfig("a learner is trusted for one scenario: give --role learner and --scenario NAME together")
     if not name.strip():
         raise InvalidConfig("a key needs a name, by which `drlctl keys revoke` finds it")
-    with locked(folder):
+    with locked(folder / ".lock"):
         others = [each for each in read_allowed(folder) if each.key != key]
         if any(each.name == name and each.roles for each in others):
             raise InvalidConfig(f"another key has the name {name!r}: revoke it, or give another name")
@@ -181,7 +177,7 @@ def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...], scenario: 
 
 def revoke(folder: Path, name_or_key: str) -> Holder:
     """Take all roles from a key. Raises InvalidConfig if no allowed key has this name or these digits."""
-    with locked(folder):
+    with locked(folder / ".lock"):
         known = read_allowed(folder)
         found = next((each for each in known if each.roles and name_or_key in (each.name, each.key)), None)
         if found is None:

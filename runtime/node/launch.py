@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import weakref
 from pathlib import Path
 from typing import IO
 
@@ -20,6 +21,7 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig, node_name
@@ -34,12 +36,26 @@ MAX_LOG_BYTES = 10_000_000
 NO_OUTPUT = "no error output"
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
+_PIPES: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+"""The standard inputs of the child processes. A child ends when no process has its pipe open."""
+
+
+def _close_pipes() -> None:
+    """In a fork of this process, such as a data loader, close the inherited pipes, which would keep the children running."""
+    for pipe in _PIPES:
+        pipe.close()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_pipes)
+
 
 class Process:
     """A child process that reports on standard output that it is ready, and that ends when its parent ends."""
 
     def __init__(self, argv: list[str], name: str, timeout_s: float = START_S, log: Path | None = None) -> None:
         """`log`: file for its standard error output; None: a temporary file."""
+        require_posix()
         self.name = name
         self._argv, self._timeout_s, self._log = argv, timeout_s, log
         self._start()
@@ -51,6 +67,8 @@ class Process:
         self._popen = subprocess.Popen(
             self._argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, env=environment, process_group=0
         )
+        assert self._popen.stdin is not None
+        _PIPES.add(self._popen.stdin)
         try:
             self.ready = self._read_ready(self._timeout_s)
         except BaseException:

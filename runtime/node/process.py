@@ -30,6 +30,7 @@ import psutil
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.logs import configure, log_state
+from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
@@ -582,6 +583,7 @@ def run_node(
 
     `on_status` and `on_outcome` as in Node. `http`: address of its status pages, which the ready line tells.
     """
+    require_posix()
     with Node(config, fallback, on_status, on_outcome) as node, stopping_on_signals(node):
         ready = {
             "ready": True,

@@ -15,8 +15,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import mmap
 import os
-import resource
 import socket
 import struct
 import sys
@@ -188,12 +188,16 @@ def traffic(fd: int) -> Traffic:
 def memory_bytes() -> int:
     """The resident memory of this process; 0 if the system does not say."""
     try:
-        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * resource.getpagesize()
+        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * mmap.PAGESIZE
     except OSError:
         return 0
 
 
 def _free_files() -> int:
     """Number of connections that the limit of open files allows beside the files that are open now."""
+    if sys.platform == "win32":
+        return sys.maxsize  # sockets are no files there
+    import resource
+
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return max(1, int((1 - RESERVED_FRACTION) * limit) - len(os.listdir("/dev/fd")))

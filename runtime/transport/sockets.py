@@ -452,7 +452,7 @@ def _reserved(address: str) -> Iterator[None]:
         raise InvalidConfig(f"cannot listen on {address}: the folder {path.parent} does not exist")
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(locked(path.parent))
+            stack.enter_context(locked(path.with_name(f".{path.name}.lock")))
             if path.exists() and not path.is_socket():
                 raise InvalidConfig(f"cannot listen on {address}: the file exists and is no socket; give another path")
             if path.exists() and _listens(path):

@@ -111,10 +111,9 @@ def test_a_broken_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert _content(tmp_path) == {"x": b"old"}
 
 
-@pytest.mark.parametrize("kind", ["file", "folder"])
-def test_a_lock_has_one_holder(tmp_path: Path, kind: str) -> None:
+def test_a_lock_has_one_holder(tmp_path: Path) -> None:
     """A lock has one holder, and is released after the block."""
-    path = tmp_path / "lock" if kind == "file" else tmp_path
+    path = tmp_path / "lock"
     with locked(path), pytest.raises(BlockingIOError), locked(path, wait=False):
         pass
     with locked(path, wait=False):

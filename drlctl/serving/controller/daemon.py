@@ -15,6 +15,7 @@ import contextlib
 import gc
 import logging
 import os
+import platform
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.messages import ControllerReport, DeviceReport, Message, Observation, Ping, Pong, Refused, StatusQuery
 from drlctl.runtime.transport.frames import Frame, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen
@@ -133,6 +135,7 @@ class Daemon:
 
     def run(self, announce: Callable[[dict[str, object]], None]) -> int:
         """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
+        require_posix()
         with contextlib.ExitStack() as stack:
             stack.callback(self._waker.close)
             stack.callback(self._loader.close)
@@ -142,7 +145,7 @@ class Daemon:
             page = page_routes(self._supervisor, self.ready)
             router = stack.enter_context(contextlib.closing(stack.enter_context(self._context()).router(self._config.listen)))
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
-            self._page = http.address.replace("//0.0.0.0:", f"//{os.uname().nodename}:") if http else ""
+            self._page = http.address.replace("//0.0.0.0:", f"//{platform.node()}:") if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})

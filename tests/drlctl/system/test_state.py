@@ -13,7 +13,20 @@ import psutil
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
-from drlctl.system.state import RunningState, find_running, own_start_s, read_state, remove_state, start_s, state_path, write_state
+from drlctl.runtime.node.launch import RunningNodes
+from drlctl.system.cluster import PublishedSystem
+from drlctl.system.monitor import Watch
+from drlctl.system.state import (
+    RunningState,
+    find_running,
+    own_start_s,
+    read_state,
+    remove_state,
+    restore_state,
+    start_s,
+    state_path,
+    write_state,
+)
 
 
 def make_state(pid: int | None = None, started_at_s: float | None = None) -> RunningState:
@@ -78,14 +91,15 @@ def test_another_launchers_file_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_where_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The path comes from the option, $DRLCTL_RUNTIME, $XDG_RUNTIME_DIR, or else is in a folder of this user."""
+    """The path comes from the option, $DRLCTL_RUNTIME, or else is in a folder of this user that outlasts the login session."""
     monkeypatch.setenv("DRLCTL_RUNTIME", str(tmp_path / "own"))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     assert state_path(tmp_path / "x.json") == tmp_path / "x.json"
     assert state_path() == tmp_path / "own" / "running.json"
     monkeypatch.delenv("DRLCTL_RUNTIME")
-    assert state_path() == tmp_path / "drlctl" / "running.json"
-    monkeypatch.setenv("XDG_RUNTIME_DIR", "relative")
+    in_session = state_path()
+    monkeypatch.delenv("XDG_RUNTIME_DIR")
+    assert state_path() == in_session
     assert state_path().name == "running.json"
     assert str(os.getuid()) in str(state_path())
 
@@ -94,3 +108,19 @@ def test_only_this_user_may_enter_the_folder(tmp_path: Path) -> None:
     """The folder of the state file is private to the user."""
     write_state(make_state(), tmp_path / "private" / "running.json")
     assert stat.S_IMODE((tmp_path / "private").stat().st_mode) == 0o700
+
+
+def test_a_removed_file_is_written_again(tmp_path: Path) -> None:
+    """The periodic check of `drlctl up` publishes the system again after a cleaner has removed the folder."""
+    path = tmp_path / "removed" / "running.json"
+    with RunningNodes() as nodes:
+        Watch(PublishedSystem(nodes, make_state(), None), path)()
+    assert find_running(path) == make_state()
+
+
+def test_restoring_neither_fails_nor_replaces_a_file(tmp_path: Path) -> None:
+    taken = tmp_path / "taken"
+    taken.write_text("of another system")
+    restore_state(make_state(), taken)
+    restore_state(make_state(), taken / "running.json")
+    assert taken.read_text() == "of another system"

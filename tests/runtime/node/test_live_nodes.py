@@ -241,19 +241,23 @@ def test_a_node_told_to_stop_exits_cleanly(digits_model: Path) -> None:
 
 
 LAUNCHER = """
-import sys, time
+import os, sys
 from pathlib import Path
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import Topology
 nodes = launch_nodes(Topology(), Path(sys.argv[1]), preload=False)
+if sys.argv[2] == "with a forked helper" and os.fork() == 0:
+    sys.stdin.read()
+    os._exit(0)
 print(*nodes.pids.values(), flush=True)
 sys.stdin.read()
 """
 
 
-def test_nodes_end_when_their_launcher_is_killed(digits_model: Path) -> None:
+@pytest.mark.parametrize("kind", ["alone", "with a forked helper"])
+def test_nodes_end_when_their_launcher_is_killed(digits_model: Path, kind: str) -> None:
     """If their launcher is killed, nodes end by themselves."""
-    launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, str(digits_model)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, str(digits_model), kind], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert launcher.stdout is not None
     assert launcher.stdin is not None
     pids = [int(word) for word in launcher.stdout.readline().split()]
@@ -261,5 +265,5 @@ def test_nodes_end_when_their_launcher_is_killed(digits_model: Path) -> None:
     launcher.kill()
     launcher.wait()
     launcher.stdout.close()
-    launcher.stdin.close()
-    wait_until(lambda: not any(psutil.pid_exists(pid) for pid in pids), "the nodes to end")
+    with launcher.stdin:  # the helper runs until this is closed
+        wait_until(lambda: not any(psutil.pid_exists(pid) for pid in pids), "the nodes to end")

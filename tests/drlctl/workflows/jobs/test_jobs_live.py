@@ -89,11 +89,11 @@ def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> 
     assert profile_job_live(load_scenario("calm"), nodes, UPLINK, lambda text, share: None) is None
 
 
-def test_a_failed_job_is_reported_once(nodes: RunningNodes, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failed_job_is_reported_once(nodes: RunningNodes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """If a job fails, `up` prints the reason once and continues to serve."""
     bad = msgspec.structs.replace(JOB, compressor="zip")
     with LiveJob(bad, assign_roles(bad, nodes.upstreams, nodes.addresses)) as job:
-        watch = Watch(PublishedSystem(nodes, published(nodes), job))
+        watch = Watch(PublishedSystem(nodes, published(nodes), job), tmp_path / "running.json")
         watch()
         with pytest.raises(SystemFailure):
             job.begin(0)
