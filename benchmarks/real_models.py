@@ -1,6 +1,6 @@
 """Trained models of other makers on a live device, edge and cloud, compared with each maker's own pipeline.
 
-    pip install 'drlctl[timm]' sentence-transformers ultralytics nudenet ddddocr rapidocr-onnxruntime silero-vad magika
+    pip install -e '.[timm]' sentence-transformers ultralytics nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.real_models WORK INPUTS [NAME ...]
 
 WORK keeps the added models and the makers' answers.  docs/reference/networks.md has the result, and describes the folder INPUTS.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class Renderer:
             from matplotlib.backends.backend_agg import FigureCanvasAgg
             from matplotlib.figure import Figure
         except ImportError as exc:
-            raise MissingExtra("render needs matplotlib, which is not installed: pip install 'drlctl[report]'") from exc
+            raise missing_extra("render", "report") from exc
         self._canvas: Any = None
         if mode == "human":
             from matplotlib import pyplot

@@ -1,7 +1,9 @@
-"""Checks for optional dependencies, made before a command begins its work."""
+"""Optional dependencies: whether they are installed, and the command that installs them."""
 
 from __future__ import annotations
 
+import re
+import sys
 from importlib.util import find_spec
 
 from drlctl.runtime.errors import MissingExtra
@@ -29,4 +31,28 @@ def require(*extras: str) -> None:
     """Raise MissingExtra, with the command that installs them, unless these extras are installed."""
     missing = [extra for extra in extras if not installed(extra)]
     if missing:
-        raise MissingExtra(f"this needs the extra {' and '.join(missing)}: pip install 'drlctl[{','.join(missing)}]'")
+        raise missing_extra("this", *missing)
+
+
+def missing_extra(what: str, *extras: str) -> MissingExtra:
+    """The error that `what`, such as "building a model", needs these extras."""
+    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: {install_command(*extras)}")
+
+
+def install_command(*extras: str) -> str:
+    """The shell command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
+
+    It names their packages and not drlctl, which is not on PyPI, and whose source may be gone.
+    """
+    python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
+    installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    return " ".join([installer, *(f'"{each}"' for extra in extras for each in requirements(extra).values())])
+
+
+def requirements(extra: str) -> dict[str, str]:
+    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `install_command`."""
+    from importlib.metadata import requires  # nodes do not need it to start
+
+    parts = [line.partition(";") for line in requires("drlctl") or ()]
+    chosen = [text for text, _, marker in parts if re.findall(r"extra == .([\w-]+)", marker) == ([extra] if extra else [])]
+    return {re.split(r"[^\w.-]", text)[0]: text for text in chosen}

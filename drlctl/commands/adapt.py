@@ -64,7 +64,8 @@ def command(
     recorded, schedule = read_recorded(learning, requests), Schedule(requests, every)
     if once and len(recorded) < requests:
         raise InvalidInput(f"{learning} has {len(recorded)} requests, expected {requests}: `drlctl serve --learning` records them")
-    os.nice(19)
+    if hasattr(os, "nice"):
+        os.nice(19)
     if once:
         _update(learner, recorded, as_json)
         return

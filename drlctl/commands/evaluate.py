@@ -146,7 +146,9 @@ def command(
     if folder.report.exists():
         note(f"report: {folder.report}")
     else:
-        note("report.html was not written, because it needs the extra `report`: pip install 'drlctl[report]'")
+        from drlctl.runtime.extras import missing_extra
+
+        note(str(missing_extra("report.html was not written, because it", "report")))
     note(f"run: {folder.path}")
     raise typer.Exit(1 if summary.failures else 0)
 

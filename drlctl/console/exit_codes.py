@@ -44,7 +44,7 @@ _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
     (PeerLost, "`drlctl up` in another terminal starts device, edge and cloud, `drlctl serve BUNDLE` a controller"),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
     (InvalidModel, "docs/how-to/own-network-and-data.md lists what a network needs to be cut"),
-    (MissingExtra, "from a clone: pip install -e '.[EXTRA]' -c constraints.txt, with the missing extra as EXTRA"),
+    (MissingExtra, "docs/how-to/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),
     (UnknownModel, "`drlctl models list` shows the models"),
     (SystemFailure, "`drlctl doctor` checks this machine"),
 )

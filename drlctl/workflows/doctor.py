@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import Literal
 
@@ -18,6 +19,7 @@ import psutil
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.extras import install_command, requirements
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.host.limits import memory_limit_bytes, usable_processors
 from drlctl.runtime.inference.providers import PROVIDERS
@@ -27,25 +29,6 @@ from drlctl.runtime.transport.sockets import Context, Poller
 
 Verdict = Literal["ok", "warn", "fail"]
 
-BASE = (
-    "cryptography",
-    "gymnasium",
-    "msgspec",
-    "numpy",
-    "pillow",
-    "prometheus-client",
-    "psutil",
-    "pyzmq",
-    "rich",
-    "safetensors",
-    "starlette",
-    "typer",
-    "uvicorn",
-)
-EXTRAS = {
-    "train": ("torch", "stable-baselines3", "onnx", "onnxscript", "scikit-learn"),
-    "report": ("matplotlib",),
-}
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 NUM_ECHOES = 200
@@ -68,9 +51,9 @@ def examine() -> list[Check]:
     """Run all checks.  `fail`: drlctl does not work here; `warn`: a part of it does not."""
     checks: tuple[Callable[[], Check], ...] = (
         _python,
-        _base,
-        _train,
-        _report,
+        partial(_packages, ""),
+        partial(_packages, "train"),
+        partial(_packages, "report"),
         _inference,
         _cores,
         _threads,
@@ -95,24 +78,14 @@ def _python() -> Check:
     return Check(name="python", verdict="ok" if good else "fail", detail=detail, fix="" if good else "install Python 3.11 or newer")
 
 
-def _base() -> Check:
-    missing = [name for name in BASE if _version(name) is None]
-    fix = "from a clone: pip install -e . -c constraints.txt" if missing else ""
-    return Check(name="packages", verdict="fail" if missing else "ok", detail=_versions(BASE), fix=fix)
-
-
-def _train() -> Check:
-    return _extra("train")
-
-
-def _report() -> Check:
-    return _extra("report")
-
-
-def _extra(extra: str) -> Check:
-    missing = [name for name in EXTRAS[extra] if _version(name) is None]
-    fix = f"from a clone: pip install -e '.[{extra}]' -c constraints.txt" if missing else ""
-    return Check(name=f"extra {extra}", verdict="warn" if missing else "ok", detail=_versions(EXTRAS[extra]), fix=fix)
+def _packages(extra: str) -> Check:
+    """The packages of an extra, or with "" those that drlctl always needs.  `_inference` checks ONNX Runtime."""
+    found = {name: _version(name) for name in requirements(extra) if name != "onnxruntime"}
+    detail = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
+    name = f"extra {extra}" if extra else "packages"
+    if all(found.values()):
+        return Check(name=name, verdict="ok", detail=detail)
+    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=install_command(extra))
 
 
 def _inference() -> Check:
@@ -120,17 +93,18 @@ def _inference() -> Check:
     try:
         import onnxruntime as ort
     except ImportError as exc:
-        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix="pip install onnxruntime")
+        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix=install_command(""))
     available = ort.get_available_providers()
     names = [name for name, provider in PROVIDERS.items() if provider.full_name in available]
     return Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}")
 
 
 def _cores() -> Check:
-    usable, load = usable_processors(), os.getloadavg()[0]
+    usable = usable_processors()
+    load = f", load {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else ""
     few = usable < MIN_CORES
     fix = "device, edge and cloud share one core, so emulated tiers are slower than they should be" if few else ""
-    return Check(name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable, load {load:.1f}", fix=fix)
+    return Check(name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable{load}", fix=fix)
 
 
 def _threads() -> Check:
@@ -232,7 +206,3 @@ def _version(package: str) -> str | None:
         return version(package)
     except PackageNotFoundError:
         return None
-
-
-def _versions(packages: tuple[str, ...]) -> str:
-    return ", ".join(f"{name} {_version(name) or 'MISSING'}" for name in packages)

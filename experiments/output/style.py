@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
-from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.files import write_atomically
 
 try:
@@ -18,7 +18,7 @@ try:
     from matplotlib.figure import Figure
     from matplotlib.ticker import LogLocator, NullFormatter
 except ImportError as exc:
-    raise MissingExtra("plots need matplotlib, which is not installed: pip install 'drlctl[report]'") from exc
+    raise missing_extra("a plot", "report") from exc
 
 __all__ = ["COLUMN_INCHES", "Axes", "Figure", "legend_below", "plain_log", "write_figure"]
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from drlctl.runtime.energy.meter import EnergyMeter
+from drlctl.runtime.extras import missing_extra
 
 
 class Gpu(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +42,7 @@ class NvmlMeter(EnergyMeter):
         try:
             gpus = find_gpus()
         except ImportError:
-            unavailable = "NVML needs an extra: pip install 'drlctl[nvidia]'"
+            unavailable = str(missing_extra("NVML", "nvidia"))
         except OSError as exc:
             unavailable = str(exc)
         if not gpus and not unavailable:

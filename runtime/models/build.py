@@ -9,7 +9,7 @@ import importlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
 from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
@@ -81,5 +81,5 @@ def _builder() -> Callable[[ModelSpec, Path, Path, Progress], None]:
     try:
         build: Callable[[ModelSpec, Path, Path, Progress], None] = importlib.import_module("drlctl.runtime.models.building.builder").build
     except ModuleNotFoundError as exc:
-        raise MissingExtra(f"building a model needs {exc.name}: pip install 'drlctl[train]'") from exc
+        raise missing_extra("building a model", "train") from exc
     return build

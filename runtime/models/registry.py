@@ -17,7 +17,8 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import InvalidConfig, MissingExtra, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidConfig, UnknownModel, unknown_name
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.files import models_dir, read_json, write_json
 from drlctl.runtime.models.folders import cached_models, check_whole, copy_folder, folders_of, is_whole
 from drlctl.runtime.models.recipes import RECIPES, Recipe
@@ -85,7 +86,7 @@ def _from_recipe(recipe: Recipe) -> ModelSpec:
     try:
         make_spec = importlib.import_module("drlctl.runtime.models.added.training_spec").make_spec
     except ModuleNotFoundError as exc:
-        raise MissingExtra(f"building a model needs {exc.name}: pip install 'drlctl[train]'") from exc
+        raise missing_extra("building a model", "train") from exc
     photographs = recipe.photographs()  # before the weights, which are easier to get
     options = msgspec.structs.replace(recipe.options, weights=str(recipe.weights_file()))
     spec: ModelSpec = make_spec(recipe.architecture, str(photographs), options)

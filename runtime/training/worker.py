@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -17,6 +18,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import DrlctlError, InvalidModel
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.training.access import TrainingAccess
@@ -144,7 +146,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
         try:
             trainers = importlib.import_module("drlctl.runtime.training.trainers")
         except ModuleNotFoundError as exc:
-            return Prepared(job=task.job.name, error=f"training needs {exc.name} on this node: pip install 'drlctl[train]'")
+            return Prepared(job=task.job.name, error=str(missing_extra(f"this node has no {exc.name}, and training", "train")))
         importlib.import_module("torch").set_num_threads(1)
         self._slowdown, self._cancelled_round, self._steps = task.slowdown, -1, ShortestDurations()
         if task.job.transfer is not None:
@@ -214,5 +216,5 @@ def failed_result(task: TrainerTask, error: str) -> TrainerResult | None:
 
 def _lower_priority() -> None:
     """Lower the priority of this thread only, on systems with priorities per thread (Linux)."""
-    if hasattr(os, "setpriority"):
+    if sys.platform == "linux":
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), LOWEST_PRIORITY)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.keys.identity import KEY_PATTERN, OwnKey, is_signed, split_address
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class _Multicast(ABC):
 
     def __init__(self) -> None:
         if importlib.util.find_spec("zeroconf") is None:
-            raise MissingExtra("--announce and --discover need zeroconf: pip install 'drlctl[mdns]'")
+            raise missing_extra("--announce or --discover", "mdns")
         self._closing, self._changed = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="mdns", daemon=True)
         self._thread.start()

@@ -10,6 +10,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
@@ -21,7 +22,7 @@ try:
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
     from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 except ModuleNotFoundError as exc:
-    raise MissingExtra(f"measuring privacy trains an attack network and needs {exc.name}: pip install 'drlctl[train]'") from exc
+    raise missing_extra("measuring privacy, which trains an attack network,", "train") from exc
 
 log = logging.getLogger(__name__)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, config_folder, read_config
 
 if TYPE_CHECKING:
@@ -162,7 +163,7 @@ def _package(name: str, extra: str) -> Any:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as exc:
-        raise MissingExtra(f"this model needs {exc.name}: pip install 'drlctl[{extra}]'") from exc
+        raise missing_extra("this model", extra) from exc
 
 
 @contextmanager

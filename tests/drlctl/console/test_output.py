@@ -84,7 +84,7 @@ def test_notes_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (InvalidBundle("no such folder"), 65, "drlctl train"),
         (PeerLost("silence"), 69, "drlctl up"),
-        (MissingExtra("no torch"), 69, "pip install"),
+        (MissingExtra("no torch"), 69, "install.md"),
         (InvalidConfig("bad key"), 78, "bad key"),
         (FileNotFoundError(2, "No such file", "x.png"), 1, "x.png"),
         (ZeroDivisionError("oops"), 70, "DRLCTL_DEBUG=1"),
@@ -119,7 +119,7 @@ def test_sigterm_unwinds_once() -> None:
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error for a missing package names the extra to install."""
     monkeypatch.setitem(EXTRAS, "report", ("no_such_package_at_all",))
-    with pytest.raises(MissingExtra, match=r"drlctl\[report\]"):
+    with pytest.raises(MissingExtra, match=r"needs the extra report: .* install .*matplotlib"):
         require("train", "report")
     require("train")
 

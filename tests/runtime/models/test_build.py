@@ -137,5 +137,5 @@ try:
 except Exception as exc:
     print(type(exc).__name__, exc)
 """
-    assert run_python(code, str(tmp_path)).strip() == "MissingExtra building a model needs torch: pip install 'drlctl[train]'"
+    assert run_python(code, str(tmp_path)).startswith("MissingExtra building a model needs the extra train: ")
     assert issubclass(MissingExtra, DrlctlError)

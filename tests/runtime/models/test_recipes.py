@@ -32,7 +32,7 @@ def test_what_is_missing_is_named_with_its_source(tmp_path: Path, monkeypatch: p
         find_spec("grocery")
     (tmp_path / "GroceryStoreDataset").mkdir()
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(MissingExtra, match=r"drlctl\[hub\].*cache/weights/efficientnet_lite0\.safetensors"):
+    with pytest.raises(MissingExtra, match=r"extra hub.*cache/weights/efficientnet_lite0\.safetensors"):
         find_spec("grocery")
 
 

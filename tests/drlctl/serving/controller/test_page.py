@@ -28,7 +28,7 @@ HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
 @pytest.fixture
 def browser() -> Iterator[Any]:
-    playwright = pytest.importorskip("playwright.sync_api", reason="needs the extra `browser`")
+    playwright = pytest.importorskip("playwright.sync_api", reason="needs the extra `ci`")
     if (chromium := shutil.which("chromium")) is None:
         pytest.skip("needs chromium on the PATH")
     with playwright.sync_playwright() as driver, contextlib.closing(driver.chromium.launch(executable_path=chromium)) as started:

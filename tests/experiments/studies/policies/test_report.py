@@ -189,7 +189,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
         "except MissingExtra as exc:\n    print(exc)\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
-    assert "pip install 'drlctl[report]'" in done.stdout
+    assert "needs the extra report" in done.stdout
 
 
 def test_playing_and_summing_up_need_no_extra() -> None:

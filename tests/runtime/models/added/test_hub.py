@@ -100,7 +100,7 @@ def test_failures_of_the_hub(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(UnknownModel, match="does not offer hf://me/net"):
         fetch("hf://me/net")
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'drlctl\[hub\]'"):
+    with pytest.raises(MissingExtra, match="needs the extra hub"):
         fetch("hf://me/net")
 
 

@@ -1,0 +1,30 @@
+"""The command that installs an extra fits the running Python."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+
+import pytest
+
+from drlctl.runtime import extras
+
+
+def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", "/my env/python")
+    monkeypatch.setattr(extras, "find_spec", lambda name: name)
+    words = shlex.split(extras.install_command("report", "tune"))
+    assert words[:4] == ["/my env/python", "-m", "pip", "install"]
+    assert [word.partition(">=")[0] for word in words[4:]] == ["matplotlib", "optuna"]
+
+
+def test_an_environment_without_pip_is_one_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extras, "find_spec", lambda name: None)
+    assert extras.install_command("report").startswith("uv pip install --python ")
+
+
+def test_an_extra_includes_those_that_it_builds_on() -> None:
+    assert {"transformers", "torch"} <= extras.requirements("hub").keys()
+    assert "drlctl" not in extras.requirements("hub")
+    assert "numpy" in extras.requirements("")
+    assert "torch" not in extras.requirements("")
