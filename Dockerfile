@@ -4,14 +4,10 @@ ARG BASE=docker.io/library/python:3.12-slim
 
 FROM ${BASE} AS build
 ARG EXTRAS=""
-# The build of torch for processors; that of PyPI brings gigabytes of CUDA.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ENV PIP_NO_CACHE_DIR=1
-COPY constraints.txt /src/
-RUN python3 -m venv /opt/drlctl \
-    && case "$EXTRAS" in *train*) /opt/drlctl/bin/pip install -c /src/constraints.txt --no-deps --index-url "$TORCH_INDEX" torch ;; esac
 COPY . /src
-RUN /opt/drlctl/bin/pip install -c /src/constraints.txt "/src${EXTRAS:+[$EXTRAS]}"
+RUN python3 -m venv /opt/drlctl && /opt/drlctl/bin/python /src/scripts/install.py --torch-index "$TORCH_INDEX" "$EXTRAS"
 
 FROM ${BASE}
 # A new volume gets the owner of the folder on which it is mounted.

@@ -3,16 +3,20 @@
 
 PYTHON ?= python3
 SEEDS ?= 20
+LOWEST_EXTRAS ?= report
+LOWEST_TESTS := tests/test_platforms.py tests/runtime/test_files.py tests/runtime/keys tests/runtime/transport
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 OPENVINO := $(VENV)/openvino
+# The installation makes the links again that are missing, or are text files as in a zip archive.
+MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard drlctl/$(name)/__init__.py),,link-$(name)))
 
 # One thread per process: two processes with two threads each on two cores are several times slower than with one each.
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test soak providers check bench docs clean install
+.PHONY: help demo test soak providers lowest lock check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -35,7 +39,18 @@ providers: $(OPENVINO)/.installed  ## the tests of execution providers, with Ope
 	@echo "== pytest with OpenVINO $(ARGS)"
 	@$(OPENVINO)/bin/python -m pytest tests/conformance/test_providers.py $(ARGS)
 
-check: $(STAMP)  ## lint, types and the import rules
+lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
+	@echo "== pytest with the lowest declared versions"
+	@scripts/lowest.sh $(LOWEST_EXTRAS) $(or $(ARGS),$(LOWEST_TESTS))
+
+lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=--upgrade takes the newest versions, except of torch
+	@{ grep '^torch==' constraints.txt; echo 'onnxruntime-openvino; sys_platform == "linux" and platform_machine == "x86_64"'; } | \
+	  $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate --custom-compile-command 'make lock' \
+	  --output-file constraints.txt $(ARGS) pyproject.toml -
+
+check: $(STAMP)  ## format, lint, types and the import rules
+	@echo "== ruff format"
+	@$(BIN)/ruff format --check --quiet .
 	@echo "== ruff check"
 	@$(BIN)/ruff check .
 	@echo "== mypy"
@@ -49,7 +64,7 @@ bench: $(STAMP)  ## overhead, daemon and sim_speed, as ratios measured in one ru
 
 docs: $(STAMP)  ## the documentation site, in docs/_build/index.html; the first time installs Sphinx
 	@$(BIN)/python -c 'import furo, myst_parser' 2>/dev/null || \
-	  $(BIN)/pip install --quiet --disable-pip-version-check -e '.[docs]' -c constraints.txt
+	  $(BIN)/python scripts/install.py --editable docs
 	@echo "== docs.generate"
 	@$(BIN)/python -m docs.generate
 	@echo "== sphinx-build"
@@ -74,12 +89,13 @@ $(OPENVINO)/.installed: $(STAMP)
 	@mv $(OPENVINO)/drlctl.pth $(OPENVINO)/lib/python*/site-packages/
 	@touch $@
 
-$(STAMP): pyproject.toml constraints.txt
+$(STAMP): pyproject.toml constraints.txt $(MISSING_LINKS)
 	@command -v $(PYTHON) >/dev/null || { echo "error: no $(PYTHON) here; install Python 3.11 or newer" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python 3.11 or newer: make PYTHON=python3.11 ..." >&2; exit 1; }
 	@test -x $(BIN)/python || { echo "== making $(VENV) with $$($(PYTHON) -V)"; $(PYTHON) -m venv $(VENV); }
 	@test -x $(BIN)/pip || { echo "error: $(VENV) has no pip; on Debian: apt-get install python3-venv, then make clean" >&2; exit 1; }
-	@echo "== installing drlctl and its extras into $(VENV) (about 1 GB; the first time takes some minutes)"
-	@$(BIN)/pip install --quiet --disable-pip-version-check -e '.[train,report,dev]' -c constraints.txt
+	@$(BIN)/python scripts/install.py --editable train,report,dev
 	@touch $@
+
+.PHONY: $(MISSING_LINKS)

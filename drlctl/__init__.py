@@ -24,9 +24,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from drlctl.agents.wrappers.vecenv import make_sb3_vec
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 __all__ = ["__version__", "make_sb3_vec"]
+
+if os.path.isfile(os.path.join(__path__[0], "runtime")):  # in a zip archive, and in most clones on Windows, the links are text files
+    __path__.append(os.path.dirname(__path__[0]))
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 """Without it ONNX Runtime sends telemetry and writes an identifier into the home folder.  It reads the variable when it is imported."""

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import gymnasium
 import msgspec
@@ -181,7 +182,7 @@ def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     alone = "import sys, drlctl; print([name for name in ('gymnasium', 'numpy', 'torch') if name in sys.modules])"
     assert output_of(code) == ["True True False", "False"]
     assert output_of(alone) == ["[]"]
-    assert drlctl.__version__ == importlib.metadata.version("drlctl")
+    assert drlctl.__version__ == importlib.metadata.version("drlctl").partition("+")[0]
 
 
 def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_path: Path) -> None:
@@ -266,3 +267,18 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
     assert info["reward_terms"].keys() <= {"late"}
     assert reward == sum(info["reward_terms"].values())
     made.close()
+
+
+@pytest.mark.parametrize("seed", [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])], ids=["int", "numpy int", "list", "array"])
+def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
+    def second_episodes(first: Any) -> list[list[float]]:
+        envs = gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm")
+        envs.reset(seed=first)
+        return envs.reset()[0]["state"].tolist()
+
+    assert second_episodes(seed) == second_episodes(seed) != second_episodes(np.add(seed, 10))
+
+
+def test_each_environment_needs_a_seed() -> None:
+    with pytest.raises(ValueError, match="each of the 3 environments, got 2"):
+        gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm").reset(seed=[7, 8])

@@ -1,0 +1,87 @@
+"""Install this copy of drlctl into the Python that runs the script, with the versions of constraints.txt.
+
+On Linux, PyPI's torch brings CUDA, which drlctl does not use. So the script takes PyTorch's build for the CPU if it can get it.
+A torch that is installed already stays.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import subprocess
+import sys
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+LOCK = ROOT / "constraints.txt"
+LINKS = ("agents", "envs", "experiments", "runtime")
+EXTRAS_WITH_TORCH = {"train", "hub", "timm", "ci"}
+CPU_INDEX = "https://download.pytorch.org/whl/cpu"
+PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
+
+
+def restore_links(root: Path) -> None:
+    """Make the links in drlctl/ that are missing or text files, as in a zip archive. Type checkers and editors follow them."""
+    for name in LINKS:
+        link = root / "drlctl" / name
+        if not link.is_dir():
+            link.unlink(missing_ok=True)
+            link.symlink_to(Path("..") / name)
+
+
+def locked_torch() -> str:
+    """The version of torch in constraints.txt."""
+    return re.findall(r"^torch==(\S+)", LOCK.read_text(encoding="utf-8"), re.MULTILINE)[0]
+
+
+def installed_torch() -> str:
+    """The version of the installed torch, such as 2.9.1+cu126; empty without one."""
+    try:
+        return version("torch")
+    except PackageNotFoundError:
+        return ""
+
+
+def install_cpu_torch(index: str) -> None:
+    """Install PyTorch's build for the CPU, without its dependencies. Say so if the index does not give it, within about 20 s."""
+    print("== installing torch for the CPU (0.7 GB)", flush=True)
+    options = ["--no-deps", "--retries", "1", "--timeout", "10", "--index-url", index]
+    done = subprocess.run([*PIP_INSTALL, *options, f"torch=={locked_torch()}+cpu"], capture_output=True, text=True, check=False)
+    if done.returncode:
+        reason = done.stderr.strip().rpartition("\n")[2]
+        print(f"note: {index} did not give it ({reason})")
+        print("note: taking PyPI's torch with CUDA instead, which needs about 5 GB; Ctrl-C stops this", flush=True)
+
+
+def version_options(own_torch: str) -> list[str]:
+    """The options of pip that choose versions: the lock, unless it would replace the installed torch."""
+    if own_torch.partition("+")[0] in ("", locked_torch()):
+        return ["--constraint", str(LOCK)]
+    print(f"note: torch {own_torch} stays; constraints.txt is for {locked_torch()}, so pip chooses the other versions", flush=True)
+    return [f"torch=={own_torch}"]
+
+
+def main() -> int:
+    """Install, and return pip's exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("extras", nargs="?", default="", help="such as train,report")
+    parser.add_argument("--editable", action="store_true", help="use the files of this folder in place of a copy")
+    parser.add_argument("--torch-index", default=CPU_INDEX, help="index with torch for the CPU [default: %(default)s]")
+    arguments = parser.parse_args()
+    if arguments.editable and os.name == "posix":  # Windows lets few users make links; drlctl/__init__.py does without them
+        restore_links(ROOT)
+    own_torch = installed_torch()
+    if sys.platform == "linux" and not own_torch and EXTRAS_WITH_TORCH.intersection(arguments.extras.split(",")):
+        install_cpu_torch(arguments.torch_index)
+    options = version_options(own_torch)
+    if arguments.editable:
+        options.append("--editable")
+    target = f"{ROOT}[{arguments.extras}]" if arguments.extras else str(ROOT)
+    print(f"== installing {target}; the first time takes some minutes", flush=True)
+    return subprocess.run([*PIP_INSTALL, *options, target], check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

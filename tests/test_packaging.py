@@ -1,0 +1,131 @@
+"""Builds have the same files whatever they are made from, and versions, extras and the lock agree with each other."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+import yaml
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+import drlctl
+from drlctl.runtime.extras import EXTRAS
+from scripts import install
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+FOLDERS = ("drlctl", *install.LINKS)
+
+
+def git(folder: Path, *arguments: str) -> str:
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false", *arguments]
+    return subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True).stdout.strip()
+
+
+def build(folder: Path, target: str) -> Path:
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "--target", target], cwd=folder, check=True, capture_output=True)
+    (built,) = (folder / "dist").glob("*.whl" if target == "wheel" else "*.tar.gz")
+    return built
+
+
+def content(wheel: Path) -> dict[str, bytes]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist()}
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A repository with the present files of the package."""
+    folder = tmp_path_factory.mktemp("clone")
+    for name in (*FOLDERS, "scripts"):
+        shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", ".DS_Store"))
+    for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore", ".gitattributes"):
+        shutil.copy(ROOT / name, folder)
+    git(folder, "init")
+    git(folder, "add", "--force", ".")
+    git(folder, "commit", "--message", "all files")
+    return folder
+
+
+@pytest.fixture
+def unzipped(clone: Path, tmp_path: Path) -> Path:
+    """Its zip archive, unpacked so that the links are text files."""
+    git(clone, "archive", "--format=zip", "--output", str(tmp_path / "drlctl.zip"), "HEAD")
+    shutil.unpack_archive(tmp_path / "drlctl.zip", tmp_path / "unzipped")
+    assert (tmp_path / "unzipped" / "drlctl" / "runtime").is_file()
+    return tmp_path / "unzipped"
+
+
+@pytest.mark.slow
+def test_wheels_of_a_clone_a_zip_and_the_sdist_are_equal_and_complete(clone: Path, unzipped: Path, tmp_path: Path) -> None:
+    wheel = build(clone, "wheel")
+    files = content(wheel)
+    sources = set(git(clone, "ls-files", *FOLDERS).splitlines()) - {f"drlctl/{name}" for name in install.LINKS}
+    expected = {name if name.startswith("drlctl/") else f"drlctl/{name}" for name in sources}
+    assert {name for name in files if ".dist-info/" not in name} == expected
+    assert "drlctl/py.typed" in files
+    assert (f"+g{git(clone, 'rev-parse', 'HEAD')[:8]}-" in wheel.name) == Version(drlctl.__version__).is_devrelease
+
+    assert content(build(unzipped, "wheel")) == files
+    with tarfile.open(build(clone, "sdist")) as sdist:
+        sdist.extractall(tmp_path / "sdist", filter="data")
+    assert content(build(next((tmp_path / "sdist").iterdir()), "wheel")) == files
+
+
+@pytest.mark.slow
+def test_an_unpacked_zip_runs_and_its_links_can_be_restored(unzipped: Path) -> None:
+    code = "import drlctl.runtime.errors as errors; print(errors.__file__)"
+    done = subprocess.run([sys.executable, "-c", code], cwd=unzipped, check=True, capture_output=True, text=True)
+    assert Path(done.stdout.strip()).samefile(unzipped / "runtime" / "errors.py")
+    (unzipped / "drlctl" / "envs").unlink()
+    install.restore_links(unzipped)
+    assert all((unzipped / "drlctl" / name).samefile(unzipped / name) for name in install.LINKS)
+
+
+def test_changelog_and_citation_follow_the_version() -> None:
+    """Between releases the changelog begins with the next version, and the citation names the last release."""
+    version = Version(drlctl.__version__)
+    sections = re.findall(r"^## \[(.+)\] - (.+)$", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert sections[0][0] == version.base_version
+    assert (sections[0][1] == "unreleased") == version.is_devrelease
+    citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
+    assert (citation["version"], str(citation["date-released"])) == sections[1 if version.is_devrelease else 0]
+
+
+def test_the_lock_has_every_requirement_within_its_range() -> None:
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    declared = [Requirement(text) for texts in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()) for text in texts]
+    for wanted in (each for each in declared if each.name != "drlctl"):
+        versions = [next(iter(pin.specifier)).version for pin in pins if pin.name == canonicalize_name(wanted.name)]
+        assert versions, f"{wanted.name} is not in constraints.txt: run `make lock`"
+        assert all(version in wanted.specifier for version in versions), f"{wanted} excludes {versions}: run `make lock`"
+        assert ">=" in str(wanted.specifier), f"{wanted} needs a lower bound"
+
+
+def test_an_own_torch_stays() -> None:
+    assert install.version_options("") == install.version_options(f"{install.locked_torch()}+cu130") == ["--constraint", str(install.LOCK)]
+    assert install.version_options("2.9.1+cu126") == ["torch==2.9.1+cu126"]
+
+
+def test_code_and_pages_name_only_extras_that_exist_and_never_drlctl_on_pypi() -> None:
+    files = [
+        *ROOT.glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
+        *(path for name in (*FOLDERS, "examples") for path in (ROOT / name).rglob("*.py")),
+    ]
+    text = "\n".join(path.read_text(encoding="utf-8") for path in files if path.name != "CHANGELOG.md")
+    assert re.findall(r"install ['\"]?drlctl\[.*", text) == []
+    calls = re.findall(r"\b(?:require|installed|missing_extra)\((?:.*, )?\"(\w+)\"\)", text)
+    commands = re.findall(r"install .*\.\[([a-z,]+)\]", text)
+    named = {*EXTRAS, *calls, *re.findall(r"extra `(\w+)`", text), *",".join(commands).split(",")}
+    assert {"train", "mdns", "nvidia"} <= named <= set(PROJECT["optional-dependencies"])
