@@ -24,7 +24,7 @@ from drlctl.experiments.results.stats import seeds_interval
 from drlctl.runtime.messages import NetworkSpec
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.federated.trainer import make_job_network
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, FixedTau, TauController
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 

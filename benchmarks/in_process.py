@@ -15,10 +15,12 @@ import torch
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, NetworkSpec, TauSpec
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
-from drlctl.runtime.training.central.trainer import CentralRootTrainer, ExampleSource
+from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, LocalSteps, Prepare
-from drlctl.runtime.training.federated.trainer import Trainer, evaluate_network
+from drlctl.runtime.training.common.network import evaluate_network
+from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, LocalSteps
+from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauController
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import num_bytes, seal
@@ -82,10 +84,10 @@ class _Federated:
     def __init__(self, job: FitJob) -> None:
         self._job = job
         self._clients = [
-            Trainer(Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0), lambda *_: None)
+            ClientTrainer(Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0), lambda *_: None)
             for index in range(job.data.num_clients)
         ]
-        self._server = Trainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
+        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
         assert self._server.prepared.weights is not None
         self._weights: np.ndarray = self._server.prepared.weights
         self._up_bytes = 0
@@ -114,7 +116,7 @@ class _Federated:
         )
         return self._server.aggregate(task)
 
-    def _contribution(self, client: Trainer, number: int, tau: int, *, compare: bool) -> Decoded:
+    def _contribution(self, client: ClientTrainer, number: int, tau: int, *, compare: bool) -> Decoded:
         """One client's update as the server decodes it."""
         weights = pack([self._weights])
         steps = LocalSteps(job=self._job.name, round=number, tau=tau, weights=weights, compare=compare, sent_round=number - 1)
@@ -135,7 +137,7 @@ class _Federated:
 
 
 def _run_centralised(job: FitJob) -> JobResult:
-    server = CentralRootTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
+    server = CentralTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
     names = tuple(f"device-{index}" for index in range(job.data.num_clients))
     up_bytes = sum(_upload(server, job, index, name) for index, name in enumerate(names))
     assert server.prepared.weights is not None
@@ -149,7 +151,7 @@ def _run_centralised(job: FitJob) -> JobResult:
     return _evaluate(job, server, weights, up_bytes, job.rounds * (job.tau.tau,), 0.0)
 
 
-def _upload(server: CentralRootTrainer, job: FitJob, client: int, name: str) -> int:
+def _upload(server: CentralTrainer, job: FitJob, client: int, name: str) -> int:
     """Copy all examples of a client to the server, and return their size in bytes."""
     source = ExampleSource(Prepare(job=job, role="client", node=name, client=client, slowdown=1.0))
     first, total, up_bytes = 0, source.prepared.num_examples, 0
@@ -160,7 +162,9 @@ def _upload(server: CentralRootTrainer, job: FitJob, client: int, name: str) -> 
     return up_bytes
 
 
-def _evaluate(job: FitJob, server: Trainer, weights: np.ndarray, up_bytes: int, taus: tuple[int, ...], seconds: float) -> JobResult:
+def _evaluate(
+    job: FitJob, server: ServerTrainer | CentralTrainer, weights: np.ndarray, up_bytes: int, taus: tuple[int, ...], seconds: float
+) -> JobResult:
     network, splits = server.network, load_dataset(job.data.source).splits
     flat.from_vector(network, weights)
     (accuracy, _), (validation, _), (_, loss) = (evaluate_network(network, splits[name]) for name in ("test", "validation", "train"))

@@ -23,7 +23,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import cast
 
 import msgspec
 import psutil
@@ -85,7 +84,6 @@ from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.topology import LinkConfig, Topology
-from drlctl.runtime.training.federated.tasks import TrainerTask
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
@@ -480,7 +478,7 @@ class Node:
             case Note(text=text, details=details, level=level):
                 log_state(text, details, level)
             case _:
-                self._trainer.submit(cast(TrainerTask, instruction))
+                self._trainer.submit(instruction)
 
     def _send(self, send: Send) -> None:
         sent = False

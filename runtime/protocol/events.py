@@ -134,11 +134,15 @@ class PartRead(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
-    """A task for the training thread. The kinds of tasks are in runtime/training/tasks."""
+    """A task for the training thread. Each architecture in runtime/training has its kinds in `tasks.py`."""
 
 
 class TrainingResult(msgspec.Struct, frozen=True, kw_only=True):
     """A result of the training thread."""
+
+    job: str
+    error: str = ""
+    """Reason if the task failed. The other fields then only identify it."""
 
 
 class TrainerDone(msgspec.Struct, frozen=True, kw_only=True):

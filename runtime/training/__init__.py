@@ -1,1 +1,8 @@
-"""Training on nodes: local steps, compression, aggregation, gossip and privacy."""
+"""Training jobs on the nodes.
+
+    session.py        starts a job from outside, with the roles of role_assignment.py, and follows it
+    participant.py    on a node: passes messages to the node's role, a state machine that computes nothing
+    worker.py         the thread that runs the role's tasks, with the node's trainer (trainers.py), as far as access.py allows
+
+`federated`, `secure`, `split`, `central` and `gossip` each have their roles, tasks and trainers. The other folders are their parts.
+"""

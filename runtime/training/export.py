@@ -28,8 +28,8 @@ from drlctl.runtime.models.networks.factories import taken_arguments
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import SENSORS
-from drlctl.runtime.training.federated.trainer import make_job_network
 
 SERVED_VARIANT = "fp32"
 ERRORS_ONLY = 3

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import math
-from typing import cast
 
-from drlctl.runtime.messages import Failure, FitQuery, FitReady, FitReport, FitStart, FitStop, JobView, Message, SetTau, Status
+from drlctl.runtime.messages import Failure, FitQuery, FitReady, FitReport, FitStart, FitStop, JobView, Message, SetTau
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.central.client import CentralClient
 from drlctl.runtime.training.central.server import CentralServer
-from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports
 from drlctl.runtime.training.common.relay import Relay
 from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.training.federated.backup_client import BackupClient
 from drlctl.runtime.training.federated.client import Client
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
-from drlctl.runtime.training.federated.rounds import TRANSFER_BASE
 from drlctl.runtime.training.federated.server import FederatedServer
-from drlctl.runtime.training.federated.tasks import Forget, Prepare, Prepared, TrainerResult
 from drlctl.runtime.training.gossip.observer import Observer
 from drlctl.runtime.training.gossip.peer import Peer
 from drlctl.runtime.training.secure.client import SecureClientRole
@@ -79,9 +77,8 @@ class Participant:
         message: Message = SetTau(job=self.job, tau=tau)
         return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
 
-    def on_done(self, done: TrainingResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """A result of the trainer. Results of earlier jobs are dropped."""
-        result = cast(TrainerResult, done)
         if self._start is None or result.job != self.job:
             return []
         if isinstance(result, Prepared):
@@ -191,5 +188,5 @@ class Participant:
         )
         return self._ports.down_control(peer, ready, at_s)
 
-    def _refuse(self, peer: bytes, request_id: int, message: str, at_s: float, status: Status = "bad_input") -> Instruction:
-        return self._ports.down_control(peer, Failure(request_id=request_id, status=status, message=message), at_s)
+    def _refuse(self, peer: bytes, request_id: int, message: str, at_s: float) -> Instruction:
+        return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message), at_s)

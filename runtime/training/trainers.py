@@ -1,32 +1,46 @@
-"""Create the trainer for a node's role in a job. The training thread imports this module when a job starts."""
+"""The trainer for a node's role in a job. Needs the `train` extra, so the training thread imports this module when a job starts.
+
+A trainer has a node's networks and data, and its answer to `Prepare` as `prepared`. It has a method for each task of its role
+(`ANSWERS` in worker.py), and is for one thread.
+"""
 
 from __future__ import annotations
 
-import importlib
-
-from drlctl.runtime.training.central.trainer import CentralRootTrainer, ExampleSource
+from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
 from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
-from drlctl.runtime.training.federated.tasks import Prepare
-from drlctl.runtime.training.federated.trainer import Trainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
+from drlctl.runtime.training.gossip_trainer import ObserverTrainer, PeerTrainer
+from drlctl.runtime.training.secure.trainer import MaskingTrainer, UnmaskingTrainer
 from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 
+Trainer = ClientTrainer | ServerTrainer | ExampleSource | CentralTrainer | SplitDevice | SplitServer | PeerTrainer | ObserverTrainer
 
-def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer | ExampleSource | SplitDevice | SplitServer:
-    """The trainer. Raises DrlctlErrors for a job that cannot run here, MissingExtra if secure aggregation needs a package."""
-    match prepare.job.architecture, prepare.role:
-        case "centralised", "root":
-            return CentralRootTrainer(prepare, after_step)
-        case "centralised", "client":
+
+def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
+    """Raises DrlctlErrors for a job that cannot run here: an unknown factory, data set, compressor or aggregator, or foreign state."""
+    job = prepare.job
+    match prepare.role:
+        case "root" if job.architecture == "centralised":
+            return CentralTrainer(prepare, after_step)
+        case "client" if job.architecture == "centralised":
             return ExampleSource(prepare)
-        case "split", "client":
+        case "client" if job.architecture == "split":
             return SplitDevice(prepare, after_step)
-        case "split", "server":
+        case "server":
             return SplitServer(prepare, after_step)
-        case "federated", _ if prepare.job.secure_aggregation:
-            secure: Trainer = importlib.import_module("drlctl.runtime.training.secure.trainer").SecureTrainer(prepare, after_step)
-            return secure
-        case "federated", "client" if prepare.job.stragglers is not None and prepare.job.stragglers.copies:
+        case "peer":
+            return PeerTrainer(prepare, after_step)
+        case "observer":
+            return ObserverTrainer(job)
+        case "root" if job.secure_aggregation:
+            return UnmaskingTrainer(prepare, after_step)
+        case "client" if job.secure_aggregation:
+            return MaskingTrainer(prepare, after_step)
+        case "client" if job.stragglers is not None and job.stragglers.copies:
             return RedundantTrainer(prepare, after_step)
+        case "client":
+            return ClientTrainer(prepare, after_step)
         case _:
-            return Trainer(prepare, after_step)
+            return ServerTrainer(prepare, after_step)

@@ -21,35 +21,28 @@ from drlctl.runtime.errors import DrlctlError, InvalidModel
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
 from drlctl.runtime.training.common.steps import STEP
+from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,
-    Assess,
-    Assessed,
     CancelLocal,
     Decode,
     Decoded,
     Evaluate,
     Evaluated,
-    Forget,
-    GossipDone,
-    GossipSteps,
     LocalDone,
     LocalSteps,
-    Prepare,
-    Prepared,
-    Save,
-    Saved,
     StepsTaken,
-    TrainerResult,
-    TrainerTask,
 )
+from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.secure.tasks import (
     AnswerMasking,
     MaskingAnswered,
+    Unmask,
 )
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
@@ -63,7 +56,7 @@ MAX_TRIALS, TRIAL_S = 100, 0.5
 """Maximum number and duration of trial steps before a job's first step, on an emulated tier."""
 
 
-ANSWERS: dict[type[TrainerTask], tuple[str, type[Any]]] = {
+ANSWERS: dict[type[TrainingTask], tuple[str, type[TrainingResult]]] = {
     LocalSteps: ("local_steps", LocalDone),
     Decode: ("decode", Decoded),
     Aggregate: ("aggregate", Aggregated),
@@ -76,6 +69,7 @@ ANSWERS: dict[type[TrainerTask], tuple[str, type[Any]]] = {
     StoreExamples: ("store", StoredExamples),
     CentralSteps: ("central_steps", CentralDone),
     AnswerMasking: ("answer_masking", MaskingAnswered),
+    Unmask: ("unmask", Aggregated),
 }
 """Task -> the trainer's method for it and the type of its result. Each task has all required fields of its result."""
 
@@ -84,7 +78,7 @@ class Cancelled(Exception):
     """The round of these steps is out of date, or the node is leaving the job."""
 
 
-class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
+class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
     """Runs training tasks one after another.
 
     `busy_s` returns the time that the node has computed for requests. `access` has the operator's permissions for training jobs.
@@ -101,7 +95,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
         self._step_began = (0.0, 0.0)
         self._job, self._num_steps, self._reported_at_s = "", 0, 0.0
 
-    def submit(self, task: TrainerTask) -> None:
+    def submit(self, task: TrainingTask) -> None:
         """Queue a task, whose result will appear in `done`. Cancelling and leaving the job take effect at once."""
         if isinstance(task, CancelLocal):
             self._cancelled_round = task.round
@@ -110,7 +104,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
             self._leaving.set()
         super().submit(task)
 
-    def _try(self, task: TrainerTask) -> TrainerResult | None:
+    def _try(self, task: TrainingTask) -> TrainingResult | None:
         try:
             return self._run_task(task)
         except Cancelled:
@@ -120,7 +114,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
         except Exception as exc:  # noqa: BLE001  # torch and users' networks may raise anything: the round fails, not the node
             return failed_result(task, f"{type(exc).__name__}: {exc}")
 
-    def _run_task(self, task: TrainerTask) -> TrainerResult | None:
+    def _run_task(self, task: TrainingTask) -> TrainingResult | None:
         self._job = task.job if isinstance(task, LocalSteps) else ""
         if isinstance(task, Prepare):
             return msgspec.structs.replace(self._prepare(task), number=task.number)
@@ -130,14 +124,14 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
             return None
         method, _ = ANSWERS[type(task)]
         if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
-            return cast(TrainerResult, getattr(self._trainer, method)(task))
+            return cast(TrainingResult, getattr(self._trainer, method)(task))
         self._num_steps, self._reported_at_s = 0, time.perf_counter()
         self._begin_steps()
         began_s = time.perf_counter()
         done = getattr(self._trainer, method)(task)
         if isinstance(done, GossipDone | SplitDone):
             done = msgspec.structs.replace(done, compute_s=time.perf_counter() - began_s)
-        return cast(TrainerResult, done)
+        return cast(TrainingResult, done)
 
     def _prepare(self, task: Prepare) -> Prepared:
         task = msgspec.structs.replace(task, job=self._access.resolve(task.job))  # before any import, for every role
@@ -159,7 +153,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
             raise InvalidModel(
                 f"the weights take {num_bytes} bytes, expected at most {MAX_TENSOR_BYTES} in one message; use a smaller network"
             )
-        if self._slowdown > 1 and isinstance(self._trainer, trainers.Trainer):
+        if self._slowdown > 1 and hasattr(self._trainer, "time_step"):
             self._time_first_steps(self._trainer.time_step)
         return prepared
 
@@ -203,7 +197,7 @@ class TrainingWorker(JobThread[TrainerTask, TrainerResult]):
             self._wake()
 
 
-def failed_result(task: TrainerTask, error: str) -> TrainerResult | None:
+def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     """The result of a failed task, with the fields that identify the task and the error. None for a task without a result."""
     if isinstance(task, Prepare):
         return Prepared(job=task.job.name, number=task.number, error=error)
@@ -211,7 +205,7 @@ def failed_result(task: TrainerTask, error: str) -> TrainerResult | None:
     if kind is None:
         return None
     identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
-    return cast(TrainerResult, kind(**identity, error=error))
+    return kind(**identity, error=error)
 
 
 def _lower_priority() -> None:

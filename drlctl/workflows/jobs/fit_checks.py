@@ -49,7 +49,7 @@ def check_stages(job: FitJob) -> None:
     """
     if job.architecture != "split" and job.transfer is None:
         return
-    from drlctl.runtime.training.federated.trainer import make_job_network
+    from drlctl.runtime.training.common.network import make_job_network
     from drlctl.runtime.training.split.model import split_model
     from drlctl.runtime.training.transfer.transferred import Transferred
 

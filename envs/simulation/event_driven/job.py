@@ -16,8 +16,8 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.links import VirtualConnection
 from drlctl.envs.simulation.job_rounds import JobRounds
 from drlctl.runtime.messages import JobView, Round, TauSpec
+from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
-from drlctl.runtime.training.federated.rounds import TRANSFER_BASE
 from drlctl.runtime.transport.links import EmulatedLink
 
 _ALONE = np.zeros(1, dtype=np.int64)

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Centralised training: clients upload their examples to the server."""

@@ -7,13 +7,11 @@ The client keeps no state about sent chunks. After a loss it joins again, and th
 from __future__ import annotations
 
 from drlctl.runtime.messages import FitJob, FitReport, Join, Upload, Uploaded, Wanted
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.central.tasks import PackedExamples, PackExamples
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.client import REJOIN_S
-from drlctl.runtime.training.federated.rounds import transfer_ids
-from drlctl.runtime.training.federated.tasks import Prepared, TrainerResult
+from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
 
 REMIND_S = 5.0
 """Interval between Joins after a complete upload, in case the server was restarted without the examples."""
@@ -25,7 +23,6 @@ class CentralClient(RoleBase):
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)
         self._num_examples = prepared.num_examples
-        self._ids = transfer_ids()
         self._pending: int | None = None
         """First example of the chunk being packed or sent."""
         self._transfer: int | None = None
@@ -48,17 +45,17 @@ class CentralClient(RoleBase):
         self._pending, self._join_at_s = message.first, event.at_s + self._job.step_deadline_s
         return [PackExamples(job=self._job.name, first=message.first)]
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the packed chunk."""
         if not isinstance(result, PackedExamples) or result.first != self._pending or result.error:
             return []
-        transfer_id = next(self._ids)
-        message = Upload(request_id=transfer_id, job=self._job.name, client=self._ports.name, first=result.first, total=self._num_examples)
-        sent = self._ports.up(transfer_id, message, result.payload, at_s)
+        message = Upload(request_id=0, job=self._job.name, client=self._ports.name, first=result.first, total=self._num_examples)
+        sent = self._ports.up(message, result.payload, at_s)
         if sent is None:
             self._lost(at_s)
             return []
-        self._transfer, self._join_at_s = transfer_id, at_s + self._job.step_deadline_s + 4 * sent.sending_s  # two links, there and back
+        self._transfer = sent.transfer_id
+        self._join_at_s = at_s + self._job.step_deadline_s + 4 * sent.sending_s  # two links, there and back
         self._joules += self._ports.joules(0.0, sent.num_bytes, sent.sending_s)
         return [sent.send]
 

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from drlctl.runtime.messages import Ack, FitJob, FitReport, Join, RoundRecord, SetTau, Upload, Uploaded, Wanted
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import FitJob, FitReport, Join, RoundRecord, SetTau, Upload, Uploaded, Wanted
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, StoredExamples, StoreExamples
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import JobProgress
 from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.tasks import Prepared, Save, Saved, TrainerResult
+from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.tau.control import TauState
 
 
@@ -73,7 +73,7 @@ class CentralServer(RoleBase):
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Results of the trainer."""
         match result:
             case StoredExamples():
@@ -106,9 +106,9 @@ class CentralServer(RoleBase):
     def _on_upload(self, event: Received, upload: Upload) -> list[Instruction]:
         self._peers[upload.client] = event.peer
         self._since.up_bytes += event.num_bytes
-        ack = self._ports.down_control(event.peer, Ack(request_id=upload.request_id), event.at_s)
+        ack = self._ports.acknowledge(event)
         store = StoreExamples(job=self._job.name, client=upload.client, first=upload.first, total=upload.total, payload=event.payload)
-        return [ack, store]
+        return [*ack, store]
 
     def _on_stored(self, stored: StoredExamples, at_s: float) -> list[Instruction]:
         if stored.error:  # no answer, so that the client waits before it tries again

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.training.common.tasks import Held
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
@@ -19,17 +19,8 @@ class PackExamples(TrainingTask, frozen=True, kw_only=True):
 class PackedExamples(TrainingResult, frozen=True, kw_only=True):
     """Images and labels, encoded."""
 
-    job: str
     first: int
     payload: Payload = Payload()
-    error: str = ""
-
-
-class Held(msgspec.Struct, frozen=True, kw_only=True):
-    """Examples of a client that the server has: the first `num` of `total`."""
-
-    num: int
-    total: int
 
 
 class StoreExamples(TrainingTask, frozen=True, kw_only=True):
@@ -50,12 +41,9 @@ class StoreExamples(TrainingTask, frozen=True, kw_only=True):
 class StoredExamples(TrainingResult, frozen=True, kw_only=True):
     """The client's examples stored so far, and the number of new bytes."""
 
-    job: str
     client: str
     held: Held
     new_bytes: int = 0
-    error: str = ""
-    """Reason if nothing was stored."""
 
 
 class CentralSteps(TrainingTask, frozen=True, kw_only=True):
@@ -72,7 +60,6 @@ class CentralSteps(TrainingTask, frozen=True, kw_only=True):
 class CentralDone(TrainingResult, frozen=True, kw_only=True):
     """New weights float32 [P], or an error."""
 
-    job: str
     round: int
     weights: np.ndarray | None = None
     loss: float = 0.0
@@ -81,4 +68,3 @@ class CentralDone(TrainingResult, frozen=True, kw_only=True):
     test_loss: float | None = None
     compute_s: float = 0.0
     """Duration of the steps, without the evaluation."""
-    error: str = ""

@@ -14,16 +14,16 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput, InvalidTensor
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.central.received_examples import ReceivedExamples
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.checkpoint import cannot_resume, resumed, save_checkpoint
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.tasks import Prepare, Prepared, Save, Saved
-from drlctl.runtime.training.federated.trainer import Trainer, evaluate_network
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
 CHUNK_BYTES = 1 << 20
@@ -37,7 +37,6 @@ class ExampleSource:
     def __init__(self, prepare: Prepare) -> None:
         self._examples = load_job_data(prepare.job.data).part(prepare.client)
         self.prepared = Prepared(job=prepare.job.name, num_examples=len(self._examples.labels))
-        """The node's answer to `Prepare`."""
 
     def pack(self, task: PackExamples) -> PackedExamples:
         """As many examples as fit into one message, at least one. Raises InvalidInput if `task.first` is out of range."""
@@ -48,18 +47,23 @@ class ExampleSource:
         return PackedExamples(job=task.job, first=task.first, payload=pack([images[task.first : stop], labels[task.first : stop]]))
 
 
-class CentralRootTrainer(Trainer):
+class CentralTrainer:
     """The server's trainer in a centralised job."""
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
-        super().__init__(prepare, after_step)
-        data = load_job_data(prepare.job.data)
-        raw = self._folder / "examples" if self._folder is not None else None
-        self._received = ReceivedExamples(data.test, len(data.classes), raw)
+        self._job = prepare.job
+        self._folder = prepare.folder
+        self._after_step = after_step
+        self.network = make_job_network(self._job)
+        data = load_job_data(self._job.data)
+        self._test = data.test
+        self._received = ReceivedExamples(data.test, len(data.classes), self._folder / "examples" if self._folder is not None else None)
         self._steps: LocalTrainer | None = None
         self._clients: tuple[str, ...] = ()
+        weights = flat.to_vector(self.network)
+        untrained = Prepared(job=self._job.name, num_parameters=weights.size, weights=weights, held=self._received.all_held())
+        self.prepared = resumed(untrained, self._folder)
         self._saved_steps = self._read_steps()
-        self.prepared = msgspec.structs.replace(self.prepared, held=self._received.all_held())
 
     def store(self, task: StoreExamples) -> StoredExamples:
         """Store a chunk of examples. If it is malformed or the disk is full, the result has an error."""
@@ -80,27 +84,19 @@ class CentralRootTrainer(Trainer):
         began_s = time.perf_counter()
         result = self._trainer_of(task.clients).run(task.weights, task.tau, lambda kind: self._after_step(task.round, kind))
         compute_s = time.perf_counter() - began_s
-        weights = flat.to_vector(self._network)
+        weights = flat.to_vector(self.network)
         if not np.isfinite(weights).all():
             raise InvalidTensor(f"weights have infinities or NaN after round {task.round}; lower the learning rate")
-        accuracy = loss = None
-        if task.evaluate and self._test is not None:
-            accuracy, loss = evaluate_network(self._network, self._test)
+        accuracy, loss = evaluate_network(self.network, self._test) if task.evaluate else (None, None)
         return CentralDone(
             job=task.job, round=task.round, weights=weights, loss=result.loss, accuracy=accuracy, test_loss=loss, compute_s=compute_s
         )
 
     def save(self, task: Save) -> Saved:
-        """Write the optimiser's state first, because the records, written last, name its file. Raises OSError."""
-        if self._folder is None or self._steps is None:
-            return super().save(task)
-        name = f"{task.attempt}.{OPTIMISER_NAME}"
-        write_atomically(self._folder / name, self._steps.save())
-        saved = super().save(task)
-        for old in self._folder.glob(f"*.{OPTIMISER_NAME}"):
-            if old.name != name:
-                old.unlink(missing_ok=True)
-        return saved
+        """Write a checkpoint with the optimiser's state, if the job has a folder. Raises OSError."""
+        if self._folder is not None and self._steps is not None:
+            save_checkpoint(self._folder, task, {}, {OPTIMISER_NAME: self._steps.save()})
+        return Saved(job=task.job)
 
     def _read_steps(self) -> bytes:
         """The optimiser's state from an earlier start of the job; empty if there is none."""
@@ -109,7 +105,7 @@ class CentralRootTrainer(Trainer):
         try:
             return (self._folder / f"{self.prepared.attempt}.{OPTIMISER_NAME}").read_bytes()
         except OSError as exc:
-            raise InvalidCheckpoint(f"cannot read the optimiser's state of job {self._job.name!r}: {exc}") from exc
+            raise cannot_resume(self._folder, exc) from exc
 
     def _trainer_of(self, clients: tuple[str, ...]) -> LocalTrainer:
         """The trainer on these clients' examples. The optimiser's state is kept when examples of more clients arrive."""
@@ -117,7 +113,7 @@ class CentralRootTrainer(Trainer):
             if self._steps is not None:
                 self._saved_steps = self._steps.save()
             spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
-            self._steps, self._clients = LocalTrainer(self._network, self._received.joined(clients), spec), clients
+            self._steps, self._clients = LocalTrainer(self.network, self._received.joined(clients), spec), clients
             if self._saved_steps:
                 self._steps.load(self._saved_steps)
         return self._steps

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Parts of all architectures: the base of roles, sending, progress, local steps, and checkpoints."""

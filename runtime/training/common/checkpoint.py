@@ -1,35 +1,93 @@
-"""Read and write trained weights in the folders of nodes: the server's, or each client's own in a `local` job."""
+"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its last round."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 import numpy as np
 from safetensors import SafetensorError
-from safetensors.numpy import load as load_tensors
-from safetensors.numpy import save as save_tensors
+from safetensors.numpy import load, save
 
 from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.training.federated.aggregation import RECORDS_NAME, ServerCheckpoint
+from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.training.aggregation.update import find_defect
+from drlctl.runtime.training.common.tasks import Prepared, Save
+from drlctl.runtime.training.tau.control import TauState
 
+RECORDS_NAME = "rounds.json"
+WEIGHTS_NAME = "state.safetensors"
 TRAINED_NAME = "trained.safetensors"
-_TENSOR = "weights"
+
+
+class ServerCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The checkpoint of a server, without its weights."""
+
+    records: tuple[RoundRecord, ...]
+    attempt: int
+    tau: TauState
+    weights_name: str
+    """The weights' file. A crash between the two writes leaves the older pair valid."""
+
+
+def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], files: Mapping[str, bytes]) -> None:
+    """Write the weights with further `arrays`, and further `files` as ATTEMPT.NAME; then the records; then remove older files.
+
+    Raises OSError.
+    """
+    contents = {WEIGHTS_NAME: save({"weights": task.weights, **arrays}), **files}
+    for name, data in contents.items():
+        write_atomically(folder / f"{task.attempt}.{name}", data)
+    kept = ServerCheckpoint(records=task.records, attempt=task.attempt, tau=task.tau, weights_name=f"{task.attempt}.{WEIGHTS_NAME}")
+    write_atomically(folder / RECORDS_NAME, msgspec.json.encode(kept))
+    for name in contents:
+        for old in set(folder.glob(f"*.{name}")) - {folder / f"{task.attempt}.{name}"}:
+            old.unlink(missing_ok=True)
+
+
+def resumed(prepared: Prepared, folder: Path | None) -> Prepared:
+    """A server's answer to `Prepare`, with the weights and records of the folder's checkpoint if there is one. Raises InvalidCheckpoint."""
+    if folder is None or not (folder / RECORDS_NAME).is_file():
+        return prepared
+    kept = _read_records(folder)
+    weights = read_trained(folder)
+    if (defect := find_defect(weights, prepared.num_parameters)) is not None:
+        raise InvalidCheckpoint(f"weights in {folder} are {defect}, expected finite float32 [{prepared.num_parameters}]")
+    return msgspec.structs.replace(prepared, weights=weights, records=kept.records, attempt=kept.attempt, tau=kept.tau)
 
 
 def keep_trained(folder: Path, weights: np.ndarray) -> None:
-    """Write a client's weights float32 [P] after its last round. Raises OSError."""
-    write_atomically(folder / TRAINED_NAME, save_tensors({_TENSOR: weights}))
+    """Write a peer's weights float32 [P] after its last round. Raises OSError."""
+    write_atomically(folder / TRAINED_NAME, save({"weights": weights}))
 
 
 def read_trained(folder: Path) -> np.ndarray:
     """A node's last saved weights float32 [P]. Raises InvalidCheckpoint if there are none."""
+    return read_array(weights_file(folder), "weights")
+
+
+def weights_file(folder: Path) -> Path:
+    """The file with the last weights of a server or a peer. Raises InvalidCheckpoint."""
+    return folder / (Path(_read_records(folder).weights_name).name if (folder / RECORDS_NAME).is_file() else TRAINED_NAME)
+
+
+def read_array(path: Path, name: str) -> np.ndarray:
+    """One array of a safetensors file. Raises InvalidCheckpoint."""
     try:
-        name = TRAINED_NAME
-        if (folder / RECORDS_NAME).is_file():
-            name = Path(msgspec.json.decode((folder / RECORDS_NAME).read_bytes(), type=ServerCheckpoint).weights_name).name
-        weights: np.ndarray = load_tensors((folder / name).read_bytes())[_TENSOR]
-    except (OSError, KeyError, msgspec.MsgspecError, SafetensorError) as exc:
-        raise InvalidCheckpoint(f"cannot read trained weights from {folder}: {exc}") from exc
-    return weights
+        return load(path.read_bytes())[name]
+    except (OSError, KeyError, ValueError, SafetensorError) as exc:
+        raise InvalidCheckpoint(f"cannot read {name!r} from {path}: {exc}") from exc
+
+
+def cannot_resume(folder: Path, reason: Exception) -> InvalidCheckpoint:
+    """The error for a damaged file of a checkpoint."""
+    return InvalidCheckpoint(f"cannot resume the job in {folder}: {reason}; remove that folder to start again")
+
+
+def _read_records(folder: Path) -> ServerCheckpoint:
+    try:
+        return msgspec.json.decode((folder / RECORDS_NAME).read_bytes(), type=ServerCheckpoint)
+    except (OSError, ValueError, msgspec.MsgspecError) as exc:
+        raise cannot_resume(folder, exc) from exc

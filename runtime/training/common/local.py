@@ -24,11 +24,12 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig
-from drlctl.runtime.messages import LocalSpec
+from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
 from drlctl.runtime.training.common.steps import GRADIENT, STEP
+from drlctl.runtime.training.data.job import load_job_data
 
 # ----------------------------------------------------------------
 # Checkpoints of local training, from which a restarted client continues exactly.
@@ -127,11 +128,6 @@ class LocalTrainer:
         """Examples to train on."""
         return len(self._labels)
 
-    @property
-    def network(self) -> nn.Module:
-        """The trained module, for evaluation."""
-        return self._network
-
     def run(self, weights: np.ndarray, num_steps: int, after: Callable[[str], None] = _continue, *, compare: bool = False) -> LocalResult:
         """Take `num_steps` steps from the global weights float32 [n]. With `compare`, also measure `statistics`, at the cost of one
         gradient.
@@ -219,3 +215,9 @@ class LocalTrainer:
         found = GradientStatistics(rho=abs(own.loss - loss) / distance, beta=apart / distance, global_gradient=gradient)
         is_finite = math.isfinite(found.rho) and math.isfinite(found.beta) and bool(np.isfinite(gradient).all())
         return found if is_finite else None
+
+
+def train_on_part(network: nn.Module, job: FitJob, part: int, teacher: Teacher | None = None) -> LocalTrainer:
+    """Local training on a part of the job's data, with the seed of the client that owns it."""
+    spec = msgspec.structs.replace(job.local, seed=job.local.seed + part)
+    return LocalTrainer(network, load_job_data(job.data).part(part), spec, teacher)

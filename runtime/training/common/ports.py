@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import NamedTuple
+
+import msgspec
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Transmission, active_joules
-from drlctl.runtime.messages import Message
-from drlctl.runtime.protocol.events import Instruction, Send
+from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Gossip, Message, PeerState, Round, SplitStep, Upload
+from drlctl.runtime.protocol.events import Instruction, Received, Send
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import Payload
 
+TRANSFER_BASE = NUM_REQUEST_IDS
+"""First id of training transfers, above all ids of requests and probes."""
 
-class Sent(NamedTuple):
+WithPayload = Round | Contribution | Upload | Gossip | PeerState | SplitStep
+"""Messages that tensors follow. `Ports` sets their `request_id` to the id of the transfer."""
+
+
+class Sending(NamedTuple):
     """A payload being sent."""
 
     send: Send
+    transfer_id: int
     num_bytes: int
     sending_s: float
     """Transmission time to the node above, estimated if the link does not report it; 0 to nodes below."""
@@ -31,27 +41,36 @@ class Ports:
     ) -> None:
         self.name = identity.name
         self._up, self._down, self._power = upstream, downstream, power
+        self._ids = itertools.count(TRANSFER_BASE)
 
-    def up(self, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Sent | None:
+    def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
         """Send a payload to the node above; None if it is not reachable."""
         if self._up is None or not self._up.reachable(at_s):
             return None
-        send, size, sending_s = self._up.payload(transfer_id, message, payload, at_s)
+        transfer_id = next(self._ids)
+        send, size, sending_s = self._up.payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
         known_s = sending_s if sending_s is not None else size / self._up.estimator.rate_bytes_per_s
-        return Sent(send=send, num_bytes=size, sending_s=known_s)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=size, sending_s=known_s)
 
     def up_control(self, message: Message, at_s: float) -> list[Instruction]:
         """Send a small message to the node above; empty if it is not reachable."""
         return [self._up.control(message, at_s)] if self._up is not None and self._up.reachable(at_s) else []
 
-    def down(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Sent:
+    def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
         """Send a payload to a node below."""
-        send, size = self._down.payload(peer, transfer_id, message, payload, at_s)
-        return Sent(send=send, num_bytes=size, sending_s=0.0)
+        transfer_id = next(self._ids)
+        send, size = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=size, sending_s=0.0)
 
     def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
         """Send a small message to a node below, or to a session."""
         return self._down.control(peer, message, at_s)
+
+    def acknowledge(self, event: Received) -> list[Instruction]:
+        """Tell the sender of a payload that it has arrived."""
+        assert isinstance(event.message, WithPayload)
+        ack = Ack(request_id=event.message.request_id)
+        return [self.down_control(event.peer, ack, event.at_s)] if event.source == "down" else self.up_control(ack, event.at_s)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Bytes of a payload to the node above that are not yet acknowledged."""

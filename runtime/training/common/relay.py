@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from drlctl.runtime.messages import (
-    Ack,
     Contribution,
     Declined,
     FitJob,
@@ -28,7 +25,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.rounds import transfer_ids
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
@@ -39,7 +35,6 @@ class Relay(RoleBase):
         super().__init__(job, ports)
         self._peers: dict[str, bytes] = {}
         self._rounds = 0
-        self._ids = transfer_ids()
 
     def on_message(self, event: Received) -> list[Instruction]:
         """Acknowledge payloads and forward messages."""
@@ -49,29 +44,22 @@ class Relay(RoleBase):
                 return self._ports.up_control(event.message, event.at_s)
             case Declined() | Uploaded() | MaskKeys() | KeyShares() | Revealed() if event.source == "down":
                 return self._ports.up_control(event.message, event.at_s)
-            case Gossip(request_id=request_id, target=target) if target in self._peers:
-                return [*self._acknowledge(event, request_id), *self._pass_down(target, event.message, event.payload, event.at_s)]
+            case Gossip(target=target) if target in self._peers:
+                return [*self._ports.acknowledge(event), *self._pass_down(target, event.message, event.payload, event.at_s)]
             case Contribution() | Upload() | PeerState() | Gossip() if event.source == "down":
                 passed_on = self._pass_up(event.message, event.payload, event.at_s)
-                return [*self._acknowledge(event, event.message.request_id), *passed_on]
-            case Round(request_id=request_id, client=client) if event.source == "up":
+                return [*self._ports.acknowledge(event), *passed_on]
+            case Round(client=client) if event.source == "up":
                 self._rounds = max(self._rounds, event.message.round)
-                return [*self._acknowledge(event, request_id), *self._pass_down(client, event.message, event.payload, event.at_s)]
+                return [*self._ports.acknowledge(event), *self._pass_down(client, event.message, event.payload, event.at_s)]
             case Wanted() | KeyBook() | SealedShares() | Survivors() if event.source == "up" and event.message.client in self._peers:
                 client = event.message.client
                 return [self._ports.down_control(self._peers[client], event.message, event.at_s)]
             case _:
                 return []
 
-    def _acknowledge(self, event: Received, request_id: int) -> list[Instruction]:
-        ack = Ack(request_id=request_id)
-        if event.source == "down":
-            return [self._ports.down_control(event.peer, ack, event.at_s)]
-        return self._ports.up_control(ack, event.at_s)
-
     def _pass_up(self, message: Contribution | Upload | PeerState | Gossip, payload: Payload, at_s: float) -> list[Instruction]:
-        transfer_id = next(self._ids)
-        sent = self._ports.up(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        sent = self._ports.up(message, payload, at_s)
         return [sent.send] if sent is not None else []  # if unsent, the server counts the client as missing at the deadline
 
     def _pass_down(self, client: str, message: Round | Gossip, payload: Payload, at_s: float) -> list[Instruction]:
@@ -80,8 +68,7 @@ class Relay(RoleBase):
             return self._decline(message.round, f"{client} has not joined at {self._ports.name}", at_s, client)
         if peer is None:
             return []  # a message for a peer that has not joined; its weight is lost
-        transfer_id = next(self._ids)
-        return [self._ports.down(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s).send]
+        return [self._ports.down(peer, message, payload, at_s).send]
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The joined clients and the last round forwarded."""

@@ -6,11 +6,14 @@ import math
 from abc import ABC, abstractmethod
 
 from drlctl.runtime.messages import Declined, FitJob, FitReport
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.federated.tasks import TrainerResult
 
 MAX_REASON_CHARS = 500
+REJOIN_S = 1.0
+"""Interval between Joins of an idle client, in case the aggregator was restarted or a Round was lost."""
+AGAIN_S = 2.0
+"""Minimum time before weights are sent again to an idle client, because its update or the weights may still be in transit."""
 
 
 class RoleBase(ABC):
@@ -27,7 +30,7 @@ class RoleBase(ABC):
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job on this node. The server adds the records of rounds after `since_round`."""
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """The trainer has finished a task."""
         return []
 

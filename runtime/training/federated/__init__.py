@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Federated and hierarchical learning: clients train, and edges and the server aggregate their updates."""

@@ -9,10 +9,11 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.events import Instruction, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.client import Client
-from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps, Prepared, TrainerResult
+from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps
 
 
 class BackupClient(Client):
@@ -24,7 +25,7 @@ class BackupClient(Client):
         self._steps: LocalSteps | None = None
         """The last task that was begun in this round."""
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the update, and begin the next copy."""
         if self._round is not None:
             out = super().on_done(result, at_s)
@@ -34,7 +35,7 @@ class BackupClient(Client):
         owner = self._clients[(self._clients.index(self._name) + self._steps.copy) % len(self._clients)]
         message = self._describe(result, at_s)
         message = msgspec.structs.replace(message, header=msgspec.structs.replace(message.header, client=owner))
-        sent = self._ports.up(message.request_id, message, result.payload, at_s)
+        sent = self._ports.up(message, result.payload, at_s)
         return [*([sent.send] if sent is not None else []), *self._copy_next()]
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:

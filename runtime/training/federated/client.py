@@ -10,17 +10,14 @@ import math
 
 import msgspec
 
-from drlctl.runtime.messages import MASKED, Ack, Contribution, FitJob, FitPhase, FitReport, JobView, Join, Round
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import MASKED, Contribution, FitJob, FitPhase, FitReport, JobView, Join, Round
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.job_view import ClientJobView
-from drlctl.runtime.training.federated.rounds import transfer_ids
-from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps, Prepared, StepsTaken, TrainerResult
+from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps, StepsTaken
 from drlctl.runtime.transport.codecs.payload import Payload
-
-REJOIN_S = 1.0
-"""Interval between Joins of an idle client, in case the aggregator was restarted or a Round was lost."""
 
 
 class Client(RoleBase):
@@ -29,7 +26,6 @@ class Client(RoleBase):
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)
         self._name, self._num_examples = ports.name, prepared.num_examples
-        self._ids = transfer_ids()
         self._round: Round | None = None
         self._arrived_at_s = 0.0
         self._num_rounds, self._last_round = 0, -1
@@ -50,7 +46,7 @@ class Client(RoleBase):
         message = event.message
         if event.source != "up" or not isinstance(message, Round) or message.client != self._name:
             return []
-        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        out = self._ports.acknowledge(event)
         self._join_at_s = math.inf
         if self._round is not None and message.round == self._round.round:
             return out  # a repeated message of the current round
@@ -72,7 +68,7 @@ class Client(RoleBase):
         )
         return [*out, *self._begin(steps)]
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the update once the local steps are done."""
         if isinstance(result, StepsTaken):
             self.job_view.advance(result.round, result.num_steps)
@@ -147,7 +143,7 @@ class Client(RoleBase):
         measured = {"dwell_s": at_s - self._arrived_at_s, "compute_s": done.compute_s, "joules": joules}
         header = msgspec.structs.replace(done.header, metrics=done.header.metrics | measured)
         return Contribution(
-            request_id=next(self._ids),
+            request_id=0,
             job=self._job.name,
             header=header,
             compressor=MASKED if self._job.secure_aggregation else self._job.compressor,
@@ -157,16 +153,15 @@ class Client(RoleBase):
 
     def _send(self, message: Contribution, payload: Payload, at_s: float) -> list[Instruction]:
         self._answer = message, payload
-        sent = self._ports.up(message.request_id, message, payload, at_s)
+        sent = self._ports.up(message, payload, at_s)
         self._sent_round, self._is_lost = message.header.round if sent is not None else -1, sent is None
         if sent is None:
             return []
-        self._transfer, self._sent_bytes, self._sending_s = message.request_id, sent.num_bytes, sent.sending_s
+        self._transfer, self._sent_bytes, self._sending_s = sent.transfer_id, sent.num_bytes, sent.sending_s
         return [sent.send]
 
     def _send_again(self, at_s: float) -> list[Instruction]:
         """Repeat the last update if it may be lost. The aggregator accepts only one."""
         if self._answer is None or not self._is_lost or self._answer[0].header.round != self._last_round:
             return []
-        message, payload = self._answer
-        return self._send(msgspec.structs.replace(message, request_id=next(self._ids)), payload, at_s)
+        return self._send(*self._answer, at_s)

@@ -12,14 +12,14 @@ import math
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Ack, Contribution, Declined, FitJob, FitPhase, FitReport, Join, Round, UpdateHeader
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import Contribution, Declined, FitJob, FitPhase, FitReport, Join, Round, UpdateHeader
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import find_defect, read_vectors
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.client import REJOIN_S
-from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds, transfer_ids
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Prepared, TrainerResult
+from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
+from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
 ATTEMPTS_PER_ROUND = 1 << 20
@@ -34,7 +34,6 @@ class EdgeAggregator(RoleBase):
         self._num_parameters = prepared.num_parameters
         self._rounds = Rounds(job, clients, prepared.num_parameters, ports)
         self._needs_base = job.transfer is not None and job.transfer.clients_need_base
-        self._ids = transfer_ids()
         self._outer: Round | None = None
         self._arrived_at_s = 0.0
         self._base: np.ndarray | None = None
@@ -66,7 +65,7 @@ class EdgeAggregator(RoleBase):
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Results of the trainer."""
         if isinstance(result, Decoded):
             self._rounds.on_decoded(result)
@@ -103,7 +102,7 @@ class EdgeAggregator(RoleBase):
     # ------------------------------------------------------------ rounds
 
     def _on_round(self, event: Received, message: Round) -> list[Instruction]:
-        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        out = self._ports.acknowledge(event)
         if message.round == (self._outer.round if self._outer is not None else self._last_round):
             return out  # a repeated message of the current or last round
         vectors = read_vectors(event.payload)
@@ -199,16 +198,16 @@ class EdgeAggregator(RoleBase):
         self._last_round, self._outer, self._join_at_s = self._outer.round, None, at_s + REJOIN_S
         self._num_done += 1
         metrics = self._sums | {"dwell_s": at_s - self._arrived_at_s}
-        transfer_id = next(self._ids)
         message = Contribution(
-            request_id=transfer_id,
+            request_id=0,
             job=self._job.name,
             header=msgspec.structs.replace(result.header, metrics=metrics),
             compressor=self._job.compressor,
             parameters=result.parameters,
         )
-        sent = self._ports.up(transfer_id, message, result.payload, at_s)
-        self._transfer, self._sent_round = transfer_id, result.header.round if sent is not None else -1
+        sent = self._ports.up(message, result.payload, at_s)
+        self._transfer = sent.transfer_id if sent is not None else None
+        self._sent_round = result.header.round if sent is not None else -1
         return [sent.send] if sent is not None else []
 
     def _give_up(self, outer: Round, reason: str, at_s: float) -> list[Instruction]:

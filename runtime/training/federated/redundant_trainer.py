@@ -10,16 +10,19 @@ import numpy as np
 
 from drlctl.runtime.training.aggregation.gradient_code import encoding
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer
+from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import LocalSteps
-from drlctl.runtime.training.federated.trainer import Trainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer
 
 
-class RedundantTrainer(Trainer):
+class RedundantTrainer(ClientTrainer):
     """Trains on the client's own part and on the next ones: all in one combination (`coded`), or one at a time (`backup`)."""
 
-    def _prepare_client(self, client: int) -> None:
-        super()._prepare_client(client)
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        super().__init__(prepare, after_step)
+        client = prepare.client
         spec, partition = self._job.stragglers, load_job_data(self._job.data).partition
         assert spec is not None
         num_clients = self._job.data.num_clients

@@ -7,7 +7,6 @@ join ──► [joined] ──open──► [open] ──closed──► take �
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -16,10 +15,11 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Declined, FitJob, Join, Masking, Round
+from drlctl.runtime.messages import Contribution, Declined, FitJob, Join, Masking, Round
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update, credible_examples
 from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.role import AGAIN_S
 from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
 from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniformly
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
@@ -28,18 +28,7 @@ from drlctl.runtime.training.transfer.base_model import BaseModel
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
-TRANSFER_BASE = NUM_REQUEST_IDS
-"""First id of training transfers, above all ids of requests and probes."""
-
-AGAIN_S = 2.0
-"""Minimum time before weights are sent again to an idle client, because its update or the weights may still be in transit."""
-
 RoundsPhase = Literal["idle", "open", "closed", "failed"]
-
-
-def transfer_ids(start: int = TRANSFER_BASE) -> itertools.count[int]:
-    """Ids of one node's training transfers."""
-    return itertools.count(start)
 
 
 class RoundInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,7 +104,6 @@ class Rounds:
         self._job, self._expected, self._num_parameters, self._ports = job, tuple(clients), num_parameters, ports
         self._members: dict[str, Member] = {}
         self._open: _Open | None = None
-        self._ids = transfer_ids()
         self._attempts = (0, 0)
         """(finished rounds, attempts at the next)."""
         self.base: BaseModel | None = None
@@ -232,7 +220,7 @@ class Rounds:
     def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
         """Acknowledge an update and decode it."""
         name, current = contribution.header.client, self._open
-        out: list[Instruction] = [self._ports.down_control(event.peer, Ack(request_id=contribution.request_id), event.at_s)]
+        out = self._ports.acknowledge(event)
         if current is None or name not in self._members:
             return out
         current.up_bytes += event.num_bytes
@@ -337,7 +325,7 @@ class Rounds:
     def _hand_out(self, current: _Open, name: str, at_s: float) -> Instruction:
         member, config = self._members[name], current.state.config
         message = Round(
-            request_id=next(self._ids),
+            request_id=0,
             job=self._job.name,
             client=name,
             round=config.round,
@@ -349,7 +337,7 @@ class Rounds:
             loss=current.info.loss,
             drift=current.info.drift,
         )
-        sent = self._ports.down(member.peer, message.request_id, message, self._payload(current, member), at_s)
+        sent = self._ports.down(member.peer, message, self._payload(current, member), at_s)
         member.sent_at_s, member.heard_at_s = at_s, 0.0
         current.down_bytes += sent.num_bytes
         return sent.send

@@ -15,22 +15,13 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, RoundRecord, SetTau
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import JobProgress
 from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
-from drlctl.runtime.training.federated.tasks import (
-    Aggregate,
-    Aggregated,
-    Decoded,
-    Evaluate,
-    Evaluated,
-    Prepared,
-    Save,
-    Saved,
-    TrainerResult,
-)
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Evaluate, Evaluated
 from drlctl.runtime.training.tau.control import AdaptiveTau, DecidedTau, FixedTau, TauController, TauState, round_report
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
@@ -78,7 +69,7 @@ class FederatedServer(RoleBase):
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Results of the trainer."""
         match result:
             case Decoded():

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Training without a server: peers gossip, or each trains alone (`local`)."""

@@ -9,18 +9,17 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Ack, FitJob, FitReport, Gossip, Join, PeerState, Round, RoundRecord
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import FitJob, FitReport, Gossip, Join, PeerState, Round, RoundRecord
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import has_sound_metrics, read_vector
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import JobProgress
-from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.rounds import AGAIN_S, transfer_ids
-from drlctl.runtime.training.federated.tasks import Assess, Assessed, Prepared, TrainerResult
+from drlctl.runtime.training.common.role import AGAIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
+from drlctl.runtime.training.gossip_tasks import Assess, Assessed
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
@@ -49,7 +48,6 @@ class Observer(RoleBase):
         self._peers: dict[str, bytes] = {}
         self._timers: dict[str, RetransmissionTimer] = {}
         """Retry timers of peers that were sent weights and have not reported since."""
-        self._ids = transfer_ids()
         self._progress = JobProgress(job, (), at_s)
         self._rounds: dict[int, _RoundStates] = {}
         self._assessing: _RoundStates | None = None
@@ -65,15 +63,15 @@ class Observer(RoleBase):
             case Join(client=client) if client in self._names:
                 return self._on_join(client, event.peer, event.at_s)
             case Gossip(target=target) if target in self._peers:
-                ack = self._ports.down_control(event.peer, Ack(request_id=event.message.request_id), event.at_s)
+                ack = self._ports.acknowledge(event)
                 self._round_states_bytes += event.num_bytes
-                return [ack, self._send(target, event.message, event.payload, event.at_s)]
+                return [*ack, self._send(target, event.message, event.payload, event.at_s)]
             case PeerState(client=client) if client in self._names:
                 return self._on_state(event, event.message)
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Add the record of a measured round."""
         if not isinstance(result, Assessed) or self._assessing is None:
             return []
@@ -143,17 +141,15 @@ class Observer(RoleBase):
 
     def _send(self, name: str, message: Round | Gossip, payload: Payload, at_s: float) -> Instruction:
         """Send a message to a peer, and count its bytes if it has weights."""
-        transfer_id = next(self._ids)
-        message = msgspec.structs.replace(message, request_id=transfer_id)
-        sent = self._ports.down(self._peers[name], transfer_id, message, payload, at_s)
+        sent = self._ports.down(self._peers[name], message, payload, at_s)
         self._sent_bytes += sent.num_bytes if payload.frames else 0
         return sent.send
 
     def _on_state(self, event: Received, state: PeerState) -> list[Instruction]:
-        ack = self._ports.down_control(event.peer, Ack(request_id=state.request_id), event.at_s)
+        ack = self._ports.acknowledge(event)
         vector = read_vector(event.payload, self._num_parameters)
         if self._progress.phase != "training":
-            return [ack]
+            return ack
         self._timers.pop(state.client, None)
         received = self._rounds.setdefault(state.round, _RoundStates(event.at_s))
         if vector is None or not has_sound_metrics(state.metrics):
@@ -162,7 +158,7 @@ class Observer(RoleBase):
             received.unreadable.discard(state.client)  # a restarted peer has reached this round again
             self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
             received.states[state.client], received.vectors[state.client] = state, vector
-        return [ack, *self._assess(event.at_s)]
+        return [*ack, *self._assess(event.at_s)]
 
     def _assess(self, at_s: float) -> list[Instruction]:
         """Measure the next round once all peers have reported it, or its deadline has passed."""

@@ -13,15 +13,14 @@ import math
 
 import numpy as np
 
-from drlctl.runtime.messages import Ack, FitJob, FitPhase, FitReport, Gossip, Join, PeerState, Round
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import FitJob, FitPhase, FitReport, Gossip, Join, PeerState, Round
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import read_vector
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.client import REJOIN_S
-from drlctl.runtime.training.federated.rounds import transfer_ids
-from drlctl.runtime.training.federated.tasks import GossipDone, GossipSteps, Prepared, TrainerResult
+from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
+from drlctl.runtime.training.gossip_tasks import GossipDone, GossipSteps
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_WAITING = 64
@@ -38,7 +37,6 @@ class Peer(RoleBase):
         self._num_parameters, self._num_examples = prepared.num_parameters, prepared.num_examples
         self._own = prepared.weights
         self._rng = np.random.default_rng([job.seed, self._index])
-        self._ids = transfer_ids()
         self._state: GossipState | None = None
         self._waiting: list[GossipState] = []
         self._tau, self._round = 0, 0
@@ -61,7 +59,7 @@ class Peer(RoleBase):
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Local steps are done: send half of the weight to a peer, and continue."""
         if not isinstance(result, GossipDone) or self._state is None or result.round != self._round:
             return []
@@ -100,7 +98,7 @@ class Peer(RoleBase):
     # ------------------------------------------------------------ details
 
     def _on_round(self, event: Received, message: Round) -> list[Instruction]:
-        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        out = self._ports.acknowledge(event)
         vector = self._own if self._own is not None else read_vector(event.payload, self._num_parameters)
         self._received_bytes += event.num_bytes if self._own is None else 0
         if self._state is not None or vector is None:
@@ -118,7 +116,7 @@ class Peer(RoleBase):
             self._waiting.append(GossipState(weight=message.weight, vector=vector))
             self._dropped += len(self._waiting) > MAX_WAITING
             del self._waiting[:-MAX_WAITING]
-        return self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        return self._ports.acknowledge(event)
 
     def _next(self) -> list[Instruction]:
         assert self._state is not None
@@ -133,11 +131,8 @@ class Peer(RoleBase):
         count = len(self._peers)
         target = ring_peer(self._index, count) if self._job.peers == "ring" else random_peer(self._index, count, self._rng)
         kept, half = send_half(self._state)
-        transfer_id = next(self._ids)
-        message = Gossip(
-            request_id=transfer_id, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight
-        )
-        sent = self._ports.up(transfer_id, message, pack([half.vector]), at_s)
+        message = Gossip(request_id=0, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight)
+        sent = self._ports.up(message, pack([half.vector]), at_s)
         if sent is None:
             return []  # not sent, so the weight stays here
         self._state = kept
@@ -158,10 +153,8 @@ class Peer(RoleBase):
             "dropped": float(self._dropped),
         }
         self._sent_bytes, self._received_bytes, self._sending_s, self._dropped, self._compute_s = 0, 0, 0.0, 0, 0.0
-        transfer_id = next(self._ids)
-        self._reports.add(transfer_id)
         message = PeerState(
-            request_id=transfer_id,
+            request_id=0,
             job=self._job.name,
             client=self._ports.name,
             round=self._round,
@@ -169,5 +162,8 @@ class Peer(RoleBase):
             num_examples=self._num_examples,
             metrics=metrics,
         )
-        sent = self._ports.up(transfer_id, message, pack([self._state.vector]), at_s)
-        return [sent.send] if sent is not None else []
+        sent = self._ports.up(message, pack([self._state.vector]), at_s)
+        if sent is None:
+            return []
+        self._reports.add(sent.transfer_id)
+        return [sent.send]

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Federated learning with secure aggregation. `masking` has the cryptography."""

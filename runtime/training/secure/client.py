@@ -10,10 +10,12 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.runtime.messages import FitJob, KeyBook, Message, Revealed, SealedShares, Survivors
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.federated.client import REJOIN_S, Client
-from drlctl.runtime.training.federated.tasks import LocalSteps, Prepared, TrainerResult
+from drlctl.runtime.training.common.role import REJOIN_S
+from drlctl.runtime.training.common.tasks import Prepared
+from drlctl.runtime.training.federated.client import Client
+from drlctl.runtime.training.federated.tasks import LocalSteps
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
 
 
@@ -38,7 +40,7 @@ class SecureClientRole(Client):
             return [AnswerMasking(job=self._job.name, round=number, message=message)]
         return [msgspec.structs.replace(self._steps, sealed=message.sealed)] if self._steps is not None else []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the trainer's masking message. If it has an error, the client leaves the round."""
         if not isinstance(result, MaskingAnswered):
             return super().on_done(result, at_s)

@@ -29,6 +29,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.federated.tasks import Aggregate
 from drlctl.runtime.training.secure.tasks import Unmask
 from drlctl.runtime.transport.frames import num_bytes
 
@@ -75,9 +76,11 @@ class MaskExchange:
         """The cost so far."""
         return MaskingCost(up_bytes=self._up_bytes, down_bytes=self._down_bytes, exchange_s=self._exchange_s, reveal_s=self._reveal_s)
 
-    def unmask(self) -> Unmask:
-        """The data needed to unmask the sum."""
+    def unmask(self, masked: Aggregate) -> Unmask:
+        """The task that unmasks and aggregates the round's updates."""
         return Unmask(
+            job=self._job.name,
+            masked=masked,
             threshold=self._threshold,
             numbers=self._numbers,
             weights=self._weights,

@@ -1,4 +1,4 @@
-"""Masking of weighted updates over several rounds, and unmasking of their mean. Needs numpy and `cryptography`.
+"""Masking of weighted updates over several rounds, and unmasking of their mean.
 
 Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over the survivors divided by the sum of their
 weights. In 32-bit fixed point, values are clipped to |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import msgspec
 import numpy as np
@@ -98,12 +98,13 @@ def read_masked(task: Decode, num_parameters: int) -> Decoded:
     return msgspec.structs.replace(about, update=Update(header=header, delta=tensors[0].view(np.uint32)))
 
 
-def unmasked_mean(task: Unmask, updates: Sequence[Update], num_parameters: int) -> Update:
+def unmasked_mean(task: Unmask, num_parameters: int) -> Update:
     """The survivors' weighted mean, in the form of one client's update.
 
     Raises RoundFailed if too few survivors revealed shares, MalformedMessage for shares that do not give a key, InvalidTensor if the mean
     is not finite in float32.
     """
+    updates = task.masked.updates
     config = secure_config(len(task.numbers), task.threshold, num_parameters)
     masked = {task.numbers[update.header.client]: update.delta for update in updates}
     revealed = {number: _unmasking(number, answer) for number, answer in task.revealed.items()}

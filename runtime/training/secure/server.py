@@ -1,6 +1,6 @@
 """The server with secure aggregation: between a round's last update and its aggregation, clients unmask the sum.
 
-a round:  open ─► closed ─► Survivors ─► Revealed from a threshold ─► Aggregate ─► record ─► Save ─► next
+a round:  open ─► closed ─► Survivors ─► Revealed from a threshold ─► Unmask ─► record ─► Save ─► next
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ import msgspec
 from drlctl.runtime.messages import FitJob, KeyShares, MaskKeys, Revealed, RoundRecord
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.rounds import Collected
 from drlctl.runtime.training.federated.server import FederatedServer
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Prepared
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 from drlctl.runtime.training.secure.rounds import SecureRounds
 
 
@@ -43,7 +44,7 @@ class SecureServer(FederatedServer):
             return super()._go_on(at_s)
         if exchange.phase == "revealed":
             self._waiting = None
-            return [msgspec.structs.replace(waiting, unmask=exchange.unmask())]
+            return [exchange.unmask(waiting)]
         if exchange.phase == "lost":
             self._waiting = self._collected = None
             return self._again(at_s, self._masked.failure)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from drlctl.runtime.messages import KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.training.federated.tasks import Aggregate
 
 
 class AnswerMasking(TrainingTask, frozen=True, kw_only=True):
@@ -19,15 +18,15 @@ class AnswerMasking(TrainingTask, frozen=True, kw_only=True):
 class MaskingAnswered(TrainingResult, frozen=True, kw_only=True):
     """The message to send to the server, or an error."""
 
-    job: str
     round: int
     message: MaskKeys | KeyShares | Revealed | None = None
-    error: str = ""
 
 
-class Unmask(msgspec.Struct, frozen=True, kw_only=True):
-    """Part of the server's Aggregate: the data needed to unmask the sum."""
+class Unmask(TrainingTask, frozen=True, kw_only=True):
+    """Unmask the sum of a round's updates, and compute new weights from it. The result is `Aggregated`."""
 
+    job: str
+    masked: Aggregate
     threshold: int
     numbers: dict[str, int]
     """Numbers of the sampled clients."""

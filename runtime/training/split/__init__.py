@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Split learning: devices train the first stages of a network, and edges the others."""

@@ -10,15 +10,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-import msgspec
-
-from drlctl.runtime.messages import Ack, Declined, FitJob, FitPhase, FitReport, Join, SplitStep
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import Declined, FitJob, FitPhase, FitReport, Join, SplitStep
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import RoleBase
-from drlctl.runtime.training.federated.client import REJOIN_S
-from drlctl.runtime.training.federated.rounds import transfer_ids
-from drlctl.runtime.training.federated.tasks import Prepared, TrainerResult
+from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -54,7 +50,6 @@ class SplitClient(RoleBase):
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)
         self._num_examples = prepared.num_examples
-        self._ids = transfer_ids()
         self._current: _ClientRound | None = None
         self._num_rounds = 0
         self._join_at_s = 0.0
@@ -72,10 +67,10 @@ class SplitClient(RoleBase):
             return []
         if not isinstance(message, SplitStep):
             return []
-        ack = self._ports.up_control(Ack(request_id=message.request_id), event.at_s) if message.leg != "done" else []
+        ack = self._ports.acknowledge(event) if message.leg != "done" else []
         return [*ack, *self._on_leg(message, event.payload, event.at_s)]
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the computed answer."""
         current = self._current
         if not isinstance(result, SplitDone) or current is None or current.sent is not None or not _answers(result, current.heard):
@@ -168,9 +163,8 @@ class SplitClient(RoleBase):
 
     def _send(self, current: _ClientRound, at_s: float) -> list[Instruction]:
         assert current.sent is not None
-        current.transfer = next(self._ids)
-        message = msgspec.structs.replace(current.sent, request_id=current.transfer)
-        sent = self._ports.up(current.transfer, message, current.payload, at_s)
+        sent = self._ports.up(current.sent, current.payload, at_s)
+        current.transfer = sent.transfer_id if sent is not None else -1
         current.resend_at_s = at_s + (self._job.step_deadline_s if sent is not None else REJOIN_S)
         if sent is None:
             return []

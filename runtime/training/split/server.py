@@ -12,15 +12,12 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
-import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Ack, Contribution, Declined, FitJob, FitPhase, FitReport, Join, Leg, Round, SplitStep, UpdateHeader
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.messages import Contribution, Declined, FitJob, FitPhase, FitReport, Join, Leg, Round, SplitStep, UpdateHeader
+from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import MAX_REASON_CHARS, RoleBase
-from drlctl.runtime.training.federated.rounds import transfer_ids
-from drlctl.runtime.training.federated.tasks import TrainerResult
 from drlctl.runtime.training.split.tasks import Segment, SplitDone, SplitTask
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -132,7 +129,6 @@ class SplitServerRole(RoleBase):
     def __init__(self, job: FitJob, clients: tuple[str, ...], ports: Ports) -> None:
         super().__init__(job, ports)
         self._expected = clients
-        self._ids = transfer_ids()
         self._clients: dict[str, _Client] = {}
         self._sessions: dict[str, SplitSession] = {}
         self._num_rounds = 0
@@ -147,8 +143,8 @@ class SplitServerRole(RoleBase):
             case Round() if event.source == "up":
                 return self._on_round(event, event.message)
             case SplitStep(client=client) if event.source == "down" and client in self._expected:
-                ack = self._ports.down_control(event.peer, Ack(request_id=event.message.request_id), event.at_s)
-                return [ack, *self._on_leg(event, event.message)]
+                ack = self._ports.acknowledge(event)
+                return [*ack, *self._on_leg(event, event.message)]
             case Declined(client=client) if event.source == "down" and client in self._expected:
                 session = self._sessions.get(client)
                 if session is not None and session.round.round == event.message.round:
@@ -157,7 +153,7 @@ class SplitServerRole(RoleBase):
             case _:
                 return []
 
-    def on_done(self, result: TrainerResult, at_s: float) -> list[Instruction]:
+    def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the computed answer."""
         session = self._sessions.get(result.client) if isinstance(result, SplitDone) else None
         if not isinstance(result, SplitDone) or session is None or not session.answers(result):
@@ -210,7 +206,7 @@ class SplitServerRole(RoleBase):
         return [*out, self._begin(join.client, session.round, session.weights, session.arrived_at_s)]
 
     def _on_round(self, event: Received, message: Round) -> list[Instruction]:
-        out = self._ports.up_control(Ack(request_id=message.request_id), event.at_s)
+        out = self._ports.acknowledge(event)
         client = self._clients.get(message.client)
         if client is None or not client.num_examples:
             unknown = f"{message.client} has not joined at {self._ports.name}, or has no examples"
@@ -275,8 +271,7 @@ class SplitServerRole(RoleBase):
         """Send the last answer, for the first time or again."""
         if session.reply is None:
             return []
-        message = msgspec.structs.replace(session.reply, request_id=next(self._ids))
-        sent = self._ports.down(self._clients[name].peer, message.request_id, message, session.reply_payload, at_s)
+        sent = self._ports.down(self._clients[name].peer, session.reply, session.reply_payload, at_s)
         session.down_bytes += sent.num_bytes
         session.sent_at_s = at_s
         return [sent.send]
@@ -292,11 +287,8 @@ class SplitServerRole(RoleBase):
             num_local_steps=session.round.tau,
             metrics=session.metrics(at_s),
         )
-        transfer_id = next(self._ids)
-        message = Contribution(
-            request_id=transfer_id, job=self._job.name, header=header, compressor=self._job.compressor, parameters=done.parameters
-        )
-        sent = self._ports.up(transfer_id, message, done.payload, at_s)
+        message = Contribution(request_id=0, job=self._job.name, header=header, compressor=self._job.compressor, parameters=done.parameters)
+        sent = self._ports.up(message, done.payload, at_s)
         dwell_s = at_s - session.heard_at_s
         done_message = self._done(client.peer, name, done.round, done.step, session.round.tau, dwell_s, at_s)
         return [*([sent.send] if sent is not None else []), done_message]  # if unsent, the server counts it as missing

@@ -44,7 +44,6 @@ class SplitTask(TrainingTask, frozen=True, kw_only=True):
 class SplitDone(TrainingResult, frozen=True, kw_only=True):
     """The answer to a message, or an error. `heard` and `heard_step` identify the message."""
 
-    job: str
     client: str
     round: int
     heard: Segment
@@ -58,7 +57,6 @@ class SplitDone(TrainingResult, frozen=True, kw_only=True):
     loss: float | None = None
     """Loss of the step, on the side that has the labels."""
     compute_s: float = 0.0
-    error: str = ""
 
 
 def answer_to(task: SplitTask) -> SplitDone:

@@ -23,10 +23,10 @@ from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import load_training, save_training
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.tasks import Prepare, Prepared
-from drlctl.runtime.training.federated.trainer import make_job_network
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model
 from drlctl.runtime.training.split.parties import Party, Tensors, loss_and_gradient
@@ -83,9 +83,8 @@ class SplitDevice:
         self._images, self._labels = examples.array[:, 0], examples.labels
         self._spec = msgspec.structs.replace(job.local, seed=job.local.seed + prepare.client)
         self._front = split_model(make_job_network(job), job.cut)[0]
-        self._half = Half(self._front, self._spec, _path(job, prepare.node, prepare.node))
+        self._half = Half(self._front, self._spec, _path(prepare.folder, prepare.node))
         self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
-        """The node's answer to `Prepare`."""
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
@@ -126,18 +125,19 @@ class SplitServer:
     """The split server's trainer: the stages after the cut, separately for each client."""
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
-        self._job, self._node, self._after_step = prepare.job, prepare.node, after_step
+        self._job = prepare.job
+        self._folder = prepare.folder
+        self._after_step = after_step
         self._clients: dict[str, _ServedClient] = {}
         network = make_job_network(prepare.job)
         split_model(network, prepare.job.cut)  # refuse an invalid cut early
         self._codec = UpdateCodec(prepare.job, flat.num_elements(network), flat.num_trainable(network), seed=0)
         self.prepared = Prepared(job=prepare.job.name, num_parameters=flat.num_elements(network))
-        """The node's answer to `Prepare`."""
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         if task.client not in self._clients:
-            self._clients[task.client] = _ServedClient(self._job, _path(self._job, self._node, task.client), self._codec)
+            self._clients[task.client] = _ServedClient(self._job, _path(self._folder, task.client), self._codec)
         done = self._clients[task.client].answer(task)
         self._after_step(task.round, f"{task.segment} -> {done.segment}")
         return done
@@ -183,8 +183,8 @@ class _ServedClient:
         return msgspec.structs.replace(done, segment="update", payload=written.payload, parameters=written.parameters)
 
 
-def _path(job: FitJob, node: str, client: str) -> Path | None:
-    return Path(job.folder) / node / f"{quote(client, safe='')}.half.safetensors" if job.folder else None
+def _path(folder: Path | None, client: str) -> Path | None:
+    return folder / f"{quote(client, safe='')}.half.safetensors" if folder is not None else None
 
 
 def _only(tensors: Tensors) -> np.ndarray:

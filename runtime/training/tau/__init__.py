@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The aggregation frequency: control of the local steps per round (tau)."""

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Transfer learning and distillation from a pretrained network, the base."""

@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 import numpy as np
-from safetensors import SafetensorError
-from safetensors.numpy import load, save
+from safetensors.numpy import save
 from torch import nn
 
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig, InvalidTensor
@@ -18,9 +17,9 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TransferSpec
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, read_array, weights_file
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.aggregation import RECORDS_NAME, ServerCheckpoint
 from drlctl.runtime.training.transfer.layers import load_state_vector, state_vector
 
 BASE_NAME = "base.safetensors"
@@ -49,12 +48,12 @@ def find_base(job: FitJob, transfer: TransferSpec, folder: Path | None, after: C
     network = make_base(job, transfer)
     kept = folder / BASE_NAME if folder is not None else None
     if kept is not None and kept.is_file():
-        _fill(network, _only_array(kept, "base"), kept)
+        _fill(network, read_array(kept, "base"), kept)
         return Base(network, 0.0)
     began_s = time.perf_counter()
     if transfer.checkpoint:
         path = find_weights(Path(transfer.checkpoint))
-        _fill(network, _only_array(path, "weights"), path)
+        _fill(network, read_array(path, "weights"), path)
         return Base(network, 0.0)
     _train(network, job, transfer, after)
     if kept is not None:
@@ -69,11 +68,7 @@ def find_weights(path: Path) -> Path:
     records = sorted(path.rglob(RECORDS_NAME)) if path.is_dir() else []
     if len(records) != 1:
         raise InvalidCheckpoint(f"{path} has the results of {len(records)} jobs, expected 1; give the folder of one job")
-    try:
-        name = msgspec.json.decode(records[0].read_bytes(), type=ServerCheckpoint).weights_name
-    except (OSError, msgspec.MsgspecError) as exc:
-        raise InvalidCheckpoint(f"cannot read the name of the job's weights in {records[0]}: {exc}") from exc
-    return records[0].parent / Path(name).name
+    return weights_file(records[0].parent)
 
 
 def _train(network: nn.Module, job: FitJob, transfer: TransferSpec, after: Callable[[str], None]) -> None:
@@ -85,13 +80,6 @@ def _train(network: nn.Module, job: FitJob, transfer: TransferSpec, after: Calla
         raise InvalidConfig(f"distillation needs a base with the job's classes {', '.join(expected)}, got {', '.join(data.classes)}")
     spec = msgspec.structs.replace(job.local, seed=job.seed, proximal=0.0)
     LocalTrainer(network, examples, spec).run(flat.to_vector(network), transfer.num_steps, after)
-
-
-def _only_array(path: Path, name: str) -> np.ndarray:
-    try:
-        return load(path.read_bytes())[name]
-    except (OSError, KeyError, SafetensorError) as exc:
-        raise InvalidCheckpoint(f"cannot read a base from {path}: {exc}") from exc
 
 
 def _fill(network: nn.Module, weights: np.ndarray, path: Path) -> None:

@@ -12,15 +12,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-from safetensors import SafetensorError
-from safetensors.numpy import load, save
+from safetensors.numpy import save
 from torch import nn
 
-from drlctl.runtime.errors import InvalidCheckpoint, InvalidModel
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidModel, InvalidTensor
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TransferSpec
 from drlctl.runtime.models.learn.train import Teacher
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.checkpoint import read_array
 from drlctl.runtime.training.transfer.base_model import digest_of
 from drlctl.runtime.training.transfer.layers import (
     find_layer,
@@ -86,8 +86,8 @@ class Transferred:
         if not path.is_file():
             return
         try:
-            self.take_over(load(path.read_bytes())["base"])
-        except (OSError, KeyError, SafetensorError, ValueError) as exc:
+            self.take_over(read_array(path, "base"))
+        except InvalidTensor as exc:
             raise InvalidCheckpoint(f"cannot read this job's base from {path}: {exc}") from exc
 
     def _reuse(self, base: nn.Module, count: int) -> None:

@@ -52,7 +52,8 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.reuse.streams import Streams
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps, Prepare, Prepared
+from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import CONTROLLER, make_identity, tiny_manifest

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Measure, Submit, Work, client_of, local_id, request_id_of
-from drlctl.runtime.training.federated.rounds import transfer_ids
+from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import session_ids
 from tests.runtime.protocol_helpers import decision
@@ -24,7 +24,7 @@ ASKS: list[Callable[[int], object]] = [
 @pytest.mark.parametrize("ask", ASKS)
 def test_ids_of_probes_and_transfers_are_none_of_requests(ask: Callable[[int], object]) -> None:
     """Ids of probes are negative, and those of training transfers start at 2^50, above all request ids."""
-    assert next(transfer_ids()) == NUM_REQUEST_IDS == 2**50
+    assert TRANSFER_BASE == NUM_REQUEST_IDS == 2**50
     for request_id in (0, NUM_REQUEST_IDS - 1):
         ask(request_id)
     for request_id in (-1, NUM_REQUEST_IDS):

@@ -13,8 +13,8 @@ from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, Netw
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.trainer import make_job_network
 from tests.runtime.training.live import open_session
 
 pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]

@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training import worker
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.federated.tasks import Prepare, Prepared
+from drlctl.runtime.training.common.tasks import Prepare, Prepared
 
 
 @pytest.mark.parametrize("role", ["root", "client"])

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import RoundRecord
-from drlctl.runtime.training.aggregation.update import Update, UpdateHeader
+from drlctl.runtime.messages import RoundRecord, UpdateHeader
+from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 
 

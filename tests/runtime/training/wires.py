@@ -13,13 +13,14 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec
-from drlctl.runtime.protocol.events import Instruction, Received, Send
+from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.federated.tasks import CancelLocal, Forget, Save, StepsTaken, TrainerResult, TrainerTask
+from drlctl.runtime.training.common.tasks import Forget, Save
+from drlctl.runtime.training.federated.tasks import CancelLocal, StepsTaken
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.worker import TrainingWorker
@@ -163,7 +164,7 @@ class Wires:
         else:
             self.answers.append(unseal(frames)[0])
 
-    def _train(self, node: _Node, task: TrainerTask) -> None:
+    def _train(self, node: _Node, task: TrainingTask) -> None:
         if isinstance(task, Save):
             self.weights = task.weights
         node.finished.clear()
@@ -174,7 +175,7 @@ class Wires:
             self._perform(node, node.part.on_done(result, self.at_s))
         self._perform(node, node.part.on_done(result, self.at_s))
 
-    def _result(self, node: _Node) -> TrainerResult:
+    def _result(self, node: _Node) -> TrainingResult:
         while not node.worker.done:
             assert node.finished.wait(60)
             node.finished.clear()

@@ -6,49 +6,39 @@ Client k's loss is |w - a_k|^2 / 2, so a step from w is w - lr (w - a_k), and ex
 from __future__ import annotations
 
 import heapq
-import importlib
 import itertools
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
-from typing import Any
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec, Tier, UpdateHeader
-from drlctl.runtime.protocol.events import Instruction, Received, Send
+from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.gradient_code import encoding
-from drlctl.runtime.training.common.ports import Sent
-from drlctl.runtime.training.federated.aggregation import Server
+from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports, Sending, WithPayload
+from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,
-    Assess,
-    Assessed,
     CancelLocal,
     Decode,
     Decoded,
     Evaluate,
     Evaluated,
-    Forget,
-    GossipDone,
-    GossipSteps,
     LocalDone,
     LocalSteps,
-    Prepare,
-    Prepared,
-    Save,
-    Saved,
-    TrainerResult,
-    TrainerTask,
 )
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
+from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
-from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
+from drlctl.runtime.training.secure.masker import Masker, read_masked, unmasked_mean
+from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered, Unmask
 from drlctl.runtime.training.transfer.base_model import digest_of
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
@@ -92,12 +82,7 @@ def examples(client: int) -> int:
     return 10 * (client + 1)
 
 
-def masker() -> ModuleType:
-    """Imported only for masked jobs, because it needs an optional package."""
-    return importlib.import_module("drlctl.runtime.training.secure.masker")
-
-
-class Node:
+class Node(Ports):
     """A participant with a scripted trainer and slow links without losses."""
 
     tier: Tier = "device"
@@ -105,35 +90,40 @@ class Node:
     def __init__(self, world: World, name: str, above: str) -> None:
         self.world, self.name, self.above = world, name, above
         self.part = Participant(self, slowdown=1.0)
+        self.ids = itertools.count(TRANSFER_BASE)
         self.alive = True
         self.cancelled_round = -1
         self.exchange: UpdateCodec | None = None
-        self.server: Server | None = None
+        self.server: Aggregation | None = None
         self.client = -1
         self.folder: Path | None = None
         self.base_digest = ""
-        self.masker: Any = None
+        self.masker: Masker | None = None
         self.read: list[Decoded] = []
         """What it made of contributions that came."""
 
     # ports
 
-    def up(self, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Sent | None:
-        if not self.above or not self.world.nodes[self.above].alive:
-            return None
-        frames = seal(message, payload)
-        return Sent(send=Send(target="up", frames=frames, request_id=transfer_id), num_bytes=num_bytes(frames), sending_s=0.0)
+    def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
+        return self._transfer("up", b"", message, payload) if self._reaches_up() else None
 
     def up_control(self, message: Message, at_s: float) -> list[Instruction]:
-        sent = self.up(-1, message, Payload(), at_s)
-        return [sent.send] if sent is not None else []
+        return [Send(target="up", frames=seal(message, Payload()))] if self._reaches_up() else []
 
-    def down(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Sent:
-        frames = seal(message, payload)
-        return Sent(send=Send(target="down", peer=peer, frames=frames), num_bytes=num_bytes(frames), sending_s=0.0)
+    def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
+        return self._transfer("down", peer, message, payload)
 
     def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
-        return self.down(peer, -1, message, Payload(), at_s).send
+        return Send(target="down", peer=peer, frames=seal(message, Payload()))
+
+    def _reaches_up(self) -> bool:
+        return bool(self.above) and self.world.nodes[self.above].alive
+
+    def _transfer(self, target: str, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
+        transfer_id = next(self.ids)
+        frames = seal(msgspec.structs.replace(message, request_id=transfer_id), payload)
+        send = Send(target=target, peer=peer, frames=frames, request_id=transfer_id)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=num_bytes(frames), sending_s=0.0)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         return 0
@@ -143,7 +133,7 @@ class Node:
 
     # the scripted trainer
 
-    def compute(self, task: TrainerTask) -> TrainerResult | None:
+    def compute(self, task: TrainingTask) -> TrainingResult | None:
         try:
             return self._compute(task)
         except DrlctlError as exc:
@@ -160,26 +150,26 @@ class Node:
         moved = (1 - (1 - given.local.learning_rate) ** tau) * np.stack([optimum_of(client) - start for client in range(num_clients)])
         return np.asarray(factors @ moved).astype(np.float32)
 
-    def _compute(self, task: TrainerTask) -> TrainerResult | None:
+    def _compute(self, task: TrainingTask) -> TrainingResult | None:
         match task:
             case Prepare(job=given):
                 self.client, self.folder = task.client, Path(given.folder) / self.name if given.folder else None
                 if given.secure_aggregation:
                     self.world.num_starts += 1
-                    self.masker = masker().Masker(SIZE, np.random.default_rng([task.client + 1, self.world.num_starts]).bytes)
-                self.exchange, self.server = UpdateCodec(given, SIZE, SIZE, task.client + 1), Server(given, SIZE, task.role)
-                kept = self.server.load(self.folder) if task.role == "root" and self.folder is not None else None
+                    self.masker = Masker(SIZE, np.random.default_rng([task.client + 1, self.world.num_starts]).bytes)
+                self.exchange, self.server = UpdateCodec(given, SIZE, SIZE, task.client + 1), Aggregation(given, SIZE, task.role)
                 num_examples = examples(task.client) if task.client >= 0 else 0
                 prepared = Prepared(job=given.name, number=task.number, num_parameters=SIZE, num_examples=num_examples)
                 prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
                 if task.role not in {"root", "observer"} and given.architecture != "local":
                     return prepared
                 prepared = msgspec.structs.replace(prepared, initial_loss=self.world.test_loss(np.zeros(SIZE)))
-                if kept is None:
-                    base = BASE if given.transfer is not None else None
-                    return msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base, base_s=1.5)
-                state, weights = kept
-                return msgspec.structs.replace(prepared, weights=weights, records=state.records, attempt=state.attempt, tau=state.tau)
+                base = BASE if given.transfer is not None else None
+                prepared = msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base, base_s=1.5)
+                if task.role != "root" or self.folder is None:
+                    return prepared
+                self.server.restore(self.folder)
+                return resumed(prepared, self.folder)
             case LocalSteps():
                 assert self.exchange is not None
                 start, *base = unpack(task.weights).tensors
@@ -207,14 +197,14 @@ class Node:
                 )  # fmt: skip
             case Decode():
                 assert self.exchange is not None
-                decoded = masker().read_masked(task, SIZE) if self.world.job.secure_aggregation else self.exchange.read(task)
+                decoded = read_masked(task, SIZE) if self.world.job.secure_aggregation else self.exchange.read(task)
                 self.read.append(decoded)
                 return decoded
+            case Unmask():
+                return self._compute(msgspec.structs.replace(task.masked, updates=(unmasked_mean(task, SIZE),)))
             case Aggregate():
                 assert self.server is not None
                 assert self.exchange is not None
-                if task.unmask is not None:
-                    task = msgspec.structs.replace(task, updates=(masker().unmasked_mean(task.unmask, task.updates, SIZE),))
                 combined = self.server.combine(task, self.folder)
                 self.world.trajectory.append((self.name, combined.weights))
                 done = Aggregated(job=task.job, weights=combined.weights, epsilon=combined.epsilon)
@@ -356,7 +346,7 @@ class World:
                 case _:
                     self._train(node, instruction)  # type: ignore[arg-type]
 
-    def _train(self, node: Node, task: TrainerTask) -> None:
+    def _train(self, node: Node, task: TrainingTask) -> None:
         takes_s = task.tau * STEP_S if isinstance(task, LocalSteps | GossipSteps) else 1e-3
         takes_s = self.evaluation_s if isinstance(task, Evaluate) else takes_s
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.training.aggregation.drift import measure_drift
-from drlctl.runtime.training.aggregation.update import Update, UpdateHeader
+from drlctl.runtime.training.aggregation.update import Update
 
 
 def update(*delta: float, num_examples: int = 1) -> Update:

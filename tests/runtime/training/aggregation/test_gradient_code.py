@@ -14,9 +14,11 @@ from drlctl.runtime.models.learn.train import objective
 from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps, Prepare
-from drlctl.runtime.training.federated.trainer import Trainer, make_job_network
+from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
+from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
 from drlctl.runtime.training.trainers import make_trainer
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -83,11 +85,11 @@ def whole_gradient(job: FitJob) -> np.ndarray:
     return flat.gradient_vector(network)
 
 
-def trainer(job: FitJob, client: int) -> Trainer:
+def trainer(job: FitJob, client: int) -> ClientTrainer | ServerTrainer:
     """The trainer of a client, or of the server for -1."""
     role = "root" if client < 0 else "client"
     made = make_trainer(Prepare(job=job, role=role, node=f"{role}-{client}", client=client, slowdown=1.0), lambda *_: None)
-    assert isinstance(made, Trainer)
+    assert isinstance(made, ClientTrainer | ServerTrainer)
     return made
 
 

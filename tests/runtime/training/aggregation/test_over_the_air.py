@@ -10,7 +10,7 @@ from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, UpdateHeader
 from drlctl.runtime.training.aggregation.over_the_air import fade, receive, upload_cost
 from drlctl.runtime.training.aggregation.rules import WeightedMean, ordered
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.federated.aggregation import Server
+from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate
 
 SIZE = 2000
@@ -60,7 +60,7 @@ def test_the_server_aggregates_only_the_sum() -> None:
     """There is no drift, which would need single updates, and the modelled cost is reported."""
     job = FitJob(data=DataSpec(num_clients=8), air=AirSpec(snr_db=30.0))
     task = Aggregate(job=job.name, weights=np.zeros(SIZE, np.float32), updates=tuple(make_updates()))
-    combined = Server(job, SIZE).combine(task)
+    combined = Aggregation(job, SIZE).combine(task)
     assert combined.drift is None
     assert combined.air is not None
     assert 0.0 < np.abs(combined.weights).mean() < 1.0

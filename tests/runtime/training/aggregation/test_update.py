@@ -6,7 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.training.aggregation.update import UpdateHeader, credible_examples, find_defect
+from drlctl.runtime.messages import UpdateHeader
+from drlctl.runtime.training.aggregation.update import credible_examples, find_defect
 
 
 def test_defects_are_told_apart() -> None:

@@ -12,8 +12,8 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.messages import FitJob, Message, Upload
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.trainer import make_job_network
 from tests.runtime.training.wires import Wires, make_job, wires
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.training.central.received_examples import ReceivedExamples
-from drlctl.runtime.training.central.tasks import Held
+from drlctl.runtime.training.common.tasks import Held
 
 IMAGES = np.arange(10 * 4, dtype=np.uint8).reshape(10, 1, 1, 2, 2)
 LABELS = np.arange(10, dtype=np.int64) % 3

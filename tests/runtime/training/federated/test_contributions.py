@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Contribution, Declined, Join, RoundRecord, UpdateHeader
-from drlctl.runtime.protocol.events import Received
+from drlctl.runtime.protocol.events import Received, TrainingResult, TrainingTask
 from drlctl.runtime.training.federated.rounds import Rounds
-from drlctl.runtime.training.federated.tasks import Decode, GossipDone, LocalDone, TrainerResult, TrainerTask
+from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
+from drlctl.runtime.training.gossip_tasks import GossipDone
 from tests.runtime.training.world import SIZE, Node, flat_world, job
 
 ROUND, BEGAN_S, DEADLINE_S = 7, 100.0, 105.0
@@ -169,7 +170,7 @@ def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: fl
     node = world.nodes["device-1"]
     compute = node.compute
 
-    def mad(task: TrainerTask) -> object:
+    def mad(task: TrainingTask) -> object:
         done = compute(task)
         return msgspec.structs.replace(done, compute_s=value) if isinstance(done, LocalDone | GossipDone) else done
 
@@ -190,7 +191,7 @@ def test_a_job_without_a_server_fails_where_nobody_tells_numbers(architecture: s
     for name in ("device-0", "device-1"):
         node = world.nodes[name]
 
-        def diverge(task: TrainerTask, compute: Callable[[TrainerTask], TrainerResult | None] = node.compute) -> TrainerResult | None:
+        def diverge(task: TrainingTask, compute: Callable[[TrainingTask], TrainingResult | None] = node.compute) -> TrainingResult | None:
             done = compute(task)
             nan = np.full(SIZE, np.nan, dtype=np.float32)
             return msgspec.structs.replace(done, vector=nan) if isinstance(done, GossipDone) else done

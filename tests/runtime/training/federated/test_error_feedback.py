@@ -11,20 +11,11 @@ import pytest
 from drlctl.runtime.messages import Contribution, FitJob, Join, Message, Round, UpdateHeader
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update
+from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.client import Client
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
-from drlctl.runtime.training.federated.tasks import (
-    Aggregate,
-    Aggregated,
-    CancelLocal,
-    Decode,
-    Decoded,
-    LocalDone,
-    LocalSteps,
-    Prepare,
-    Prepared,
-)
-from drlctl.runtime.training.federated.trainer import Trainer, codec_seed
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, CancelLocal, Decode, Decoded, LocalDone, LocalSteps
+from drlctl.runtime.training.federated.trainer import ServerTrainer, codec_seed
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from tests.runtime.training.wires import make_job
@@ -116,12 +107,12 @@ def test_an_edge_says_which_update_left() -> None:
     assert [task.sent_round for task in (first, second, third)] == [-1, 1, 1]
 
 
-def edge(given: FitJob, name: str) -> Trainer:
+def edge(given: FitJob, name: str) -> ServerTrainer:
     """An edge's trainer for the job."""
-    return Trainer(Prepare(job=given, role="aggregator", node=name, client=-1, slowdown=1.0), lambda *_: None)
+    return ServerTrainer(Prepare(job=given, role="aggregator", node=name, client=-1, slowdown=1.0), lambda *_: None)
 
 
-def sent_up(trainer: Trainer, number: int) -> list[bytes]:
+def sent_up(trainer: ServerTrainer, number: int) -> list[bytes]:
     """Frames of an edge's update, from the same device update for all edges."""
     size = trainer.prepared.num_parameters
     header = UpdateHeader(client="a", round=number, num_examples=1)

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import FitJob, Message, Round, RoundRecord, TauSpec
-from drlctl.runtime.training.federated.tasks import Evaluate, Evaluated, TrainerTask
+from drlctl.runtime.protocol.events import TrainingTask
+from drlctl.runtime.training.federated.tasks import Evaluate, Evaluated
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import LINK_S, STEP_S, World, flat_world, job, loss_on_test_split
 
@@ -133,7 +134,7 @@ def test_what_cannot_be_evaluated_is_told_without() -> None:
     root = world.nodes["cloud"]
     compute = root.compute
 
-    def fail(task: TrainerTask) -> object:
+    def fail(task: TrainingTask) -> object:
         return Evaluated(job=task.job, error="out of memory") if isinstance(task, Evaluate) else compute(task)
 
     root.compute = fail  # type: ignore[method-assign,assignment]

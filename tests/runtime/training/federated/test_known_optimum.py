@@ -11,8 +11,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
+from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.training.aggregation import AGGREGATORS, find_aggregator
-from drlctl.runtime.training.aggregation.update import Update, UpdateHeader, Vector
+from drlctl.runtime.training.aggregation.update import Update, Vector
 from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
 from drlctl.runtime.training.federated.sampling import sample_uniformly
 from drlctl.runtime.training.tau.adaptive import LossSurface, combine_estimates

@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 
 from drlctl.runtime.messages import Join, Message, Round
-from drlctl.runtime.training.federated.rounds import AGAIN_S, Rounds
+from drlctl.runtime.training.common.role import AGAIN_S
+from drlctl.runtime.training.federated.rounds import Rounds
 from drlctl.runtime.transport.frames import unseal
 from tests.runtime.training.federated.test_contributions import ServerFixture
 from tests.runtime.training.world import LINK_S, World, flat_world, job

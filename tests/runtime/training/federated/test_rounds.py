@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.messages import (
     Contribution,
     DataSpec,
@@ -26,10 +27,13 @@ from drlctl.runtime.messages import (
     TauSpec,
     UpdateHeader,
 )
+from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.differential_privacy import account
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.federated.aggregation import Server
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, TrainerResult, TrainerTask
+from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.common.tasks import Prepared
+from drlctl.runtime.training.federated.aggregation import Aggregation
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import seal
@@ -314,7 +318,7 @@ def test_of_a_diverged_round_only_what_is_kept_is_told(tmp_path: Path) -> None:
     root, aggregated = world.nodes["cloud"], []
     compute = root.compute
 
-    def diverge(task: TrainerTask) -> TrainerResult | None:
+    def diverge(task: TrainingTask) -> TrainingResult | None:
         done = compute(task)
         if isinstance(done, Aggregated):
             aggregated.append(done)
@@ -358,11 +362,10 @@ def test_a_state_of_another_network_is_refused(tmp_path: Path) -> None:
     weights.write_bytes(save({"weights": np.zeros(7, dtype=np.float32), "server": np.zeros(0, dtype=np.uint8)}))
     node = flat_world(given).nodes["cloud"]
     assert node.server is None
-    from drlctl.runtime.errors import InvalidCheckpoint
-    from drlctl.runtime.training.federated.aggregation import Server
-
-    with pytest.raises(InvalidCheckpoint, match="cannot resume job"):
-        Server(given, 3).load(tmp_path / "cloud")
+    with pytest.raises(InvalidCheckpoint, match="cannot resume the job"):
+        Aggregation(given, 3).restore(tmp_path / "cloud")
+    with pytest.raises(InvalidCheckpoint, match="wrong_shape"):
+        resumed(Prepared(job="j", num_parameters=3), tmp_path / "cloud")
 
 
 def test_a_tau_is_taken_from_whoever_decides() -> None:
@@ -472,7 +475,7 @@ def test_what_would_not_be_done_is_refused(changes: dict[str, object], reason: s
 def test_edges_keep_no_server_momentum() -> None:
     """They start every cloud round from the cloud's weights, to which their old momentum would not apply."""
     task = Aggregate(job="j", weights=np.zeros(3, dtype=np.float32), updates=(_update(1.0),))
-    edge, root = (Server(job(aggregator="fedavgm"), 3, role) for role in ("aggregator", "root"))
+    edge, root = (Aggregation(job(aggregator="fedavgm"), 3, role) for role in ("aggregator", "root"))
     edge_first, edge_second = (edge.combine(task).weights for _ in range(2))
     root_first, root_second = (root.combine(task).weights for _ in range(2))
     np.testing.assert_array_equal(edge_first, edge_second)

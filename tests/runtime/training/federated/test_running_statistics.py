@@ -17,12 +17,14 @@ from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.aggregation.update import StateVector, Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import evaluate_network
 from drlctl.runtime.training.compress import COMPRESSORS, CompressorState, save_state
-from drlctl.runtime.training.federated.aggregation import Server
-from drlctl.runtime.training.federated.tasks import Aggregate, Assess, Decode, Decoded, Prepare
-from drlctl.runtime.training.federated.trainer import Trainer, evaluate_network
+from drlctl.runtime.training.federated.aggregation import Aggregation
+from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Decoded
 from drlctl.runtime.training.federated.update_codec import MEMORY_NAME, UpdateCodec
 from drlctl.runtime.training.gossip.sum_weight import GossipState
+from drlctl.runtime.training.gossip_tasks import Assess
+from drlctl.runtime.training.gossip_trainer import ObserverTrainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from tests.runtime.training.updates import updates_of
 from tests.runtime.training.wires import make_job
@@ -149,7 +151,7 @@ def with_statistics(trained: np.ndarray, statistics: np.ndarray) -> tuple[Update
 def test_statistics_have_no_part_in_drift() -> None:
     """Clients have equal gradients and different means."""
     updates = with_statistics(np.ones((2, TRAINED)), np.array([[9, 9, 9], [-9, -9, -9]]))
-    server = Server(FitJob(), SIZE, num_trained=TRAINED)
+    server = Aggregation(FitJob(), SIZE, num_trained=TRAINED)
     combined = server.combine(Aggregate(job="fit", weights=np.zeros(SIZE, np.float32), updates=updates))
     assert combined.drift == pytest.approx(0.0, abs=1e-9)
     np.testing.assert_array_equal(combined.weights, [1.0] * TRAINED + [0.0] * 3)
@@ -157,7 +159,7 @@ def test_statistics_have_no_part_in_drift() -> None:
 
 def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     """Peers with equal weights and different statistics have distance 0."""
-    observer = Trainer(Prepare(job=make_job("gossip", 2), role="observer", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
+    observer = ObserverTrainer(make_job("gossip", 2))
     start = observer.prepared.weights
     assert isinstance(start, StateVector)
     other = start.copy()
@@ -169,7 +171,7 @@ def test_statistics_have_no_part_in_the_consensus_distance() -> None:
 def test_privacy_clips_statistics_on_their_own() -> None:
     """Large statistics do not reduce the gradient, and the whole update stays within the bound."""
     job = FitJob(privacy=PrivacyConfig(max_norm=1.0, noise_multiplier=0.0, sampling_fraction=1.0), data=DataSpec(num_clients=1))
-    server = Server(job, SIZE, num_trained=TRAINED)
+    server = Aggregation(job, SIZE, num_trained=TRAINED)
     updates = with_statistics(np.ones((1, TRAINED)), np.array([[1e6, 0, 0]]))
     private = server.combine(Aggregate(job="fit", weights=np.zeros(SIZE, np.float32), updates=updates)).weights
     assert np.linalg.norm(private) == pytest.approx(1.0, rel=1e-6)

@@ -13,8 +13,8 @@ from drlctl.runtime.messages import Ack, FitJob, FitReport, Gossip, Join, Messag
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import TRAINED_NAME, keep_trained, read_trained
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.trainer import evaluate_network, make_job_network
 from drlctl.runtime.training.role_assignment import assign_roles
 from tests.runtime.training.wires import make_job, wires
 from tests.runtime.training.world import flat_world, job, optimum
@@ -132,7 +132,7 @@ def test_what_has_no_root_at_the_edge_is_refused() -> None:
 
 def test_weights_that_are_not_there_are_an_error(tmp_path: Path) -> None:
     """An empty folder, and a damaged file. Intact weights are read unchanged."""
-    with pytest.raises(InvalidCheckpoint, match="cannot read trained weights"):
+    with pytest.raises(InvalidCheckpoint, match="cannot read 'weights'"):
         read_trained(tmp_path)
     keep_trained(tmp_path, np.arange(3, dtype=np.float32))
     np.testing.assert_array_equal(read_trained(tmp_path), np.arange(3, dtype=np.float32))

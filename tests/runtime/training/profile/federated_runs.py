@@ -11,10 +11,10 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.messages import LocalSpec, RoundRecord
+from drlctl.runtime.messages import LocalSpec, RoundRecord, UpdateHeader
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.aggregation import find_aggregator
-from drlctl.runtime.training.aggregation.update import Update, UpdateHeader, Vector
+from drlctl.runtime.training.aggregation.update import Update, Vector
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.data.partition import dirichlet, examples_of

@@ -26,9 +26,8 @@ from drlctl.runtime.messages import (
     TauSpec,
     TransferSpec,
 )
-from drlctl.runtime.training.common.ports import Sent
+from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.secure.masker import LARGEST, secure_config
-from drlctl.runtime.transport.codecs.payload import Payload
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import World, examples, flat_world, job
 
@@ -192,15 +191,15 @@ def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
     """A survivor reveals wrong values once. The sum is discarded, and the repeated round is correct."""
     world = flat_world(masked_job())
     node, forged = world.nodes["device-0"], list[Message]()
-    real = node.up
+    real = node.up_control
 
-    def up(transfer_id: int, message: Message, payload: Payload, at_s: float) -> Sent | None:
+    def up(message: Message, at_s: float) -> list[Instruction]:
         if isinstance(message, Revealed) and not forged:
             forged.append(message)
             message = msgspec.structs.replace(message, own_seeds=dict.fromkeys(message.own_seeds, bytes(66)))
-        return real(transfer_id, message, payload, at_s)
+        return real(message, at_s)
 
-    node.up = up  # type: ignore[method-assign]
+    node.up_control = up  # type: ignore[method-assign]
     world.start()
     report = world.run()
     assert forged

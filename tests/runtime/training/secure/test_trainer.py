@@ -25,12 +25,12 @@ from drlctl.runtime.messages import (
     UpdateHeader,
 )
 from drlctl.runtime.training.aggregation.update import StateVector, Update
-from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps, Prepare
-from drlctl.runtime.training.federated.trainer import Trainer
+from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
 from drlctl.runtime.training.secure.masker import Masker, read_masked
 from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
-from drlctl.runtime.training.secure.trainer import SecureTrainer
-from drlctl.runtime.training.trainers import make_trainer
+from drlctl.runtime.training.secure.trainer import MaskingTrainer, UnmaskingTrainer
+from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from tests.runtime.training.wires import make_job
 
@@ -66,7 +66,7 @@ def begin(number: int, client: int) -> Round:
     return Round(request_id=1, job="fit", client=NAMES[client - 1], round=number, tau=1, reply_within_s=1.0, masking=place(client))
 
 
-def answer(client: SecureTrainer, message: Round | KeyBook | Survivors, kind: type[Answer]) -> Answer:
+def answer(client: MaskingTrainer, message: Round | KeyBook | Survivors, kind: type[Answer]) -> Answer:
     """The client's next message."""
     made = client.answer_masking(AnswerMasking(job="fit", round=message.round, message=message)).message
     assert isinstance(made, kind)
@@ -74,7 +74,7 @@ def answer(client: SecureTrainer, message: Round | KeyBook | Survivors, kind: ty
     return made
 
 
-def masked_round(job: FitJob, root: SecureTrainer, clients: dict[int, SecureTrainer], dropped: int) -> np.ndarray:
+def masked_round(job: FitJob, root: UnmaskingTrainer, clients: dict[int, MaskingTrainer], dropped: int) -> np.ndarray:
     """The server's new weights. One client drops out after sharing its keys."""
     weights = root.prepared.weights
     assert weights is not None
@@ -99,6 +99,8 @@ def masked_round(job: FitJob, root: SecureTrainer, clients: dict[int, SecureTrai
         for number in survivors
     }
     unmask = Unmask(
+        job="fit",
+        masked=Aggregate(job="fit", weights=weights, updates=tuple(updates)),
         threshold=3,
         numbers={name: number for number, name in enumerate(NAMES, 1)},
         weights={name: place(number).weight for number, name in enumerate(NAMES, 1)},
@@ -106,7 +108,7 @@ def masked_round(job: FitJob, root: SecureTrainer, clients: dict[int, SecureTrai
         sharers=tuple(clients),
         revealed=revealed,
     )
-    result = root.aggregate(Aggregate(job="fit", weights=weights, updates=tuple(updates), unmask=unmask))
+    result = root.unmask(unmask)
     assert result.weights is not None
     return result.weights
 
@@ -120,7 +122,7 @@ NORMALISED = msgspec.structs.replace(make_job("federated", 4, secure_aggregation
 def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     """The survivors' weighted mean to 1e-5 of a step, also with running statistics that are `far` off."""
     secure = {number: trainer(job, name, number - 1) for number, name in enumerate(NAMES, 1)}
-    assert all(isinstance(client, SecureTrainer) for client in secure.values())
+    assert all(isinstance(client, MaskingTrainer) for client in secure.values())
     root = trainer(job, "root", -1)
     start = root.prepared.weights
     assert isinstance(start, StateVector)

@@ -12,8 +12,8 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Declined, Failure, FitJob, LocalSpec, Message, RoundRecord, SplitStep
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.trainer import make_job_network
 from tests.runtime.training.wires import Fate, Wires, make_job, wires
 
 

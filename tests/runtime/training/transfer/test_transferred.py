@@ -15,9 +15,12 @@ from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Evaluate, LocalDone, LocalSteps, Prepare, Save
-from drlctl.runtime.training.federated.trainer import Trainer, make_job_network
+from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.common.tasks import Prepare, Save
+from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Evaluate, LocalDone, LocalSteps
+from drlctl.runtime.training.federated.trainer import ServerTrainer
 from drlctl.runtime.training.tau.control import TauState
+from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.training.transfer.layers import layer_names, state_vector
 from drlctl.runtime.training.transfer.pretraining import find_base
 from drlctl.runtime.transport.codecs.payload import pack
@@ -45,7 +48,7 @@ def with_transfer(**changes: object) -> FitJob:
 
 def trainer(job: FitJob, role: str = "root", client: int = -1) -> Trainer:
     """The trainer of one node."""
-    return Trainer(Prepare(job=job, role=role, node=role, client=client, slowdown=1.0), lambda *_: None)  # type: ignore[arg-type]
+    return make_trainer(Prepare(job=job, role=role, node=role, client=client, slowdown=1.0), lambda *_: None)  # type: ignore[arg-type]
 
 
 def steps(weights: np.ndarray, *base: np.ndarray) -> LocalSteps:
@@ -53,7 +56,7 @@ def steps(weights: np.ndarray, *base: np.ndarray) -> LocalSteps:
     return LocalSteps(job="fit", round=1, tau=5, weights=pack([weights, *base]), compare=False, sent_round=-1)
 
 
-def update_of(root: Trainer, done: LocalDone) -> Update:
+def update_of(root: ServerTrainer, done: LocalDone) -> Update:
     """A client's update as decoded by the server."""
     assert done.header is not None
     message = Contribution(request_id=1, job="fit", header=done.header, compressor="identity", parameters=done.parameters)
@@ -137,7 +140,7 @@ def test_what_was_kept_is_used_again(tmp_path: Path) -> None:
     assert client.prepared.base_digest == done.base_digest
     assert client.local_steps(steps(first.prepared.weights)).header is not None
     (tmp_path / "client" / "base.safetensors").write_bytes(b"torn")
-    with pytest.raises(InvalidCheckpoint, match="cannot read this job's base"):
+    with pytest.raises(InvalidCheckpoint, match="cannot read 'base'"):
         trainer(job, "client", 0)
 
 

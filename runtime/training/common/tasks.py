@@ -1,0 +1,84 @@
+"""Tasks of the training thread that all architectures have, and their results. Weights are float32 [P]."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages import FitJob, Role, RoundRecord
+from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.training.tau.control import TauState
+
+
+class Held(msgspec.Struct, frozen=True, kw_only=True):
+    """Examples of a client that the server has: the first `num` of `total`."""
+
+    num: int
+    total: int
+
+
+class Prepare(TrainingTask, frozen=True, kw_only=True):
+    """Create the network, load the data, and restore saved state."""
+
+    job: FitJob
+    role: Role
+    node: str
+    """Name of the node and of its folder."""
+    client: int
+    slowdown: float
+    """Duration of a local step relative to this host."""
+    number: int = 0
+    """Number of the start request at this node."""
+
+    @property
+    def folder(self) -> Path | None:
+        """Folder of the job's state on this node; None if the job saves none."""
+        return Path(self.job.folder) / self.node if self.job.folder else None
+
+
+class Prepared(TrainingResult, frozen=True, kw_only=True):
+    """The node is ready for the job, or has an error."""
+
+    number: int = 0
+    """As in `Prepare`."""
+    num_examples: int = 0
+    num_parameters: int = 0
+    weights: np.ndarray | None = None
+    """Initial weights, only at the server and at clients of a `local` job."""
+    initial_loss: float | None = None
+    """Loss of the untrained network on the test split, only at the server."""
+    records: tuple[RoundRecord, ...] = ()
+    """Records of earlier rounds, from a checkpoint."""
+    attempt: int = 0
+    """Number of the last round begun before the checkpoint."""
+    tau: TauState | None = None
+    base: np.ndarray | None = None
+    """The pretrained weights that clients need, float32 [F]. Only at the server of a transfer-learning job."""
+    base_s: float = 0.0
+    """Duration of the base's training at the server."""
+    base_digest: str = ""
+    """Digest of the base that a client already has."""
+    held: dict[str, Held] = msgspec.field(default_factory=dict)
+    """Examples that clients have already uploaded, at the server of a centralised job."""
+
+
+class Save(TrainingTask, frozen=True, kw_only=True):
+    """Save the server's state, from which a restarted server continues."""
+
+    job: str
+    weights: np.ndarray
+    records: tuple[RoundRecord, ...]
+    attempt: int
+    tau: TauState
+
+
+class Saved(TrainingResult, frozen=True, kw_only=True):
+    """The state is on disk, or there is an error."""
+
+
+class Forget(TrainingTask, frozen=True, kw_only=True):
+    """The job has ended on this node: release its networks and data."""
+
+    job: str

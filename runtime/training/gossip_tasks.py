@@ -1,0 +1,43 @@
+"""Tasks of gossip learning and of `local` jobs, and their results."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.training.gossip.sum_weight import GossipState
+
+
+class GossipSteps(TrainingTask, frozen=True, kw_only=True):
+    """Average the received messages into the weights, then take `tau` steps."""
+
+    job: str
+    round: int
+    tau: int
+    state: GossipState
+    incoming: tuple[GossipState, ...]
+
+
+class GossipDone(TrainingResult, frozen=True, kw_only=True):
+    """A peer's weights after its steps."""
+
+    round: int
+    weight: float = 0.0
+    vector: np.ndarray | None = None
+    loss: float = 0.0
+    compute_s: float = 0.0
+
+
+class Assess(TrainingTask, frozen=True, kw_only=True):
+    """Measure the consensus distance of these peers and evaluate their mean; in a `local` job, evaluate each of them."""
+
+    job: str
+    states: tuple[GossipState, ...]
+
+
+class Assessed(TrainingResult, frozen=True, kw_only=True):
+    """Result of `Assess`."""
+
+    accuracy: float | None = None
+    test_loss: float | None = None
+    consensus_distance: float | None = None

@@ -1,0 +1,72 @@
+"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the observer."""
+
+from __future__ import annotations
+
+import functools
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.checkpoint import keep_trained
+from drlctl.runtime.training.common.local import train_on_part
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network
+from drlctl.runtime.training.common.steps import AfterStep
+from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
+from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
+
+
+class PeerTrainer:
+    """A peer's network and examples."""
+
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        job = prepare.job
+        network = make_job_network(job)
+        self._prepare = prepare
+        self._after_step = after_step
+        self._local = train_on_part(network, job, prepare.client)
+        own = flat.to_vector(network) if job.architecture == "local" else None
+        self.prepared = Prepared(
+            job=job.name, num_parameters=flat.num_elements(network), num_examples=self._local.num_examples, weights=own
+        )
+
+    def time_step(self) -> float:
+        """Duration of a local step, measured without changing the weights."""
+        return self._local.time_step()
+
+    def gossip_steps(self, task: GossipSteps) -> GossipDone:
+        """Average the received messages into the weights, then train. Saves the weights of the last round.
+
+        Raises the errors of `LocalTrainer.run`, and OSError.
+        """
+        state = functools.reduce(receive, task.incoming, task.state)
+        result = self._local.run(state.vector, task.tau, lambda kind: self._after_step(task.round, kind))
+        vector = np.add(state.vector, result.update, dtype=np.float32)
+        if self._prepare.folder is not None and task.round >= self._prepare.job.rounds:
+            keep_trained(self._prepare.folder, vector)
+        return GossipDone(job=task.job, round=task.round, weight=state.weight, vector=vector, loss=result.loss)
+
+
+class ObserverTrainer:
+    """The observer's network and the test split."""
+
+    def __init__(self, job: FitJob) -> None:
+        self._is_local = job.architecture == "local"
+        self._network = make_job_network(job)
+        self._test = load_job_data(job.data).test
+        self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(self._network), weights=flat.to_vector(self._network))
+
+    def assess(self, task: Assess) -> Assessed:
+        """Consensus distance of the trained parameters, and accuracy and loss of the peers' mean; in a `local` job, their means."""
+        vectors = [state.vector for state in task.states] if self._is_local else [weighted_consensus(task.states).astype(np.float32)]
+        accuracy, loss = np.mean([self._evaluate(vector) for vector in vectors], axis=0).tolist()
+        num_trained = flat.num_trainable(self._network)
+        trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]
+        return Assessed(job=task.job, accuracy=accuracy, test_loss=loss, consensus_distance=consensus_distance(trained))
+
+    def _evaluate(self, weights: np.ndarray) -> tuple[float, float]:
+        flat.from_vector(self._network, weights)
+        return evaluate_network(self._network, self._test)

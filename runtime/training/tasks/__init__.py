@@ -1,1 +1,0 @@
-"""Tasks of the training thread and their results, by kind of job."""
