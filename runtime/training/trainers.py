@@ -11,7 +11,7 @@ from drlctl.runtime.training.common.steps import AfterStep
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
 from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
-from drlctl.runtime.training.gossip_trainer import ObserverTrainer, PeerTrainer
+from drlctl.runtime.training.gossip.trainer import ObserverTrainer, PeerTrainer
 from drlctl.runtime.training.secure.trainer import MaskingTrainer, UnmaskingTrainer
 from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 

@@ -38,7 +38,7 @@ from drlctl.runtime.training.federated.tasks import (
     LocalSteps,
     StepsTaken,
 )
-from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.secure.tasks import (
     AnswerMasking,
     MaskingAnswered,

@@ -19,7 +19,7 @@ from drlctl.runtime.training.common.progress import JobProgress
 from drlctl.runtime.training.common.role import AGAIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
-from drlctl.runtime.training.gossip_tasks import Assess, Assessed
+from drlctl.runtime.training.gossip.tasks import Assess, Assessed
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.retry import RetransmissionTimer
 

@@ -20,7 +20,7 @@ from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
-from drlctl.runtime.training.gossip_tasks import GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import GossipDone, GossipSteps
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_WAITING = 64

@@ -16,7 +16,7 @@ from drlctl.runtime.errors import InvalidDecision, InvalidModel
 from drlctl.runtime.models.networks.digits import StagedCnn
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.split.parties import chain_stages, split_stages
+from drlctl.runtime.training.split.party import chain_stages, split_stages
 
 Tensors = tuple[torch.Tensor, ...]
 

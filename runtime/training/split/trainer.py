@@ -29,7 +29,7 @@ from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model
-from drlctl.runtime.training.split.parties import Party, Tensors, loss_and_gradient
+from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, answer_to
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 

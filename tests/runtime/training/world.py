@@ -34,7 +34,7 @@ from drlctl.runtime.training.federated.tasks import (
 )
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
-from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.secure.masker import Masker, read_masked, unmasked_mean

@@ -14,7 +14,7 @@ from drlctl.runtime.protocol.events import Received, TrainingResult, TrainingTas
 from drlctl.runtime.training.federated.rounds import Rounds
 from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
-from drlctl.runtime.training.gossip_tasks import GossipDone
+from drlctl.runtime.training.gossip.tasks import GossipDone
 from tests.runtime.training.world import SIZE, Node, flat_world, job
 
 ROUND, BEGAN_S, DEADLINE_S = 7, 100.0, 105.0

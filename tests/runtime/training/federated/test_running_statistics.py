@@ -23,8 +23,8 @@ from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Decoded
 from drlctl.runtime.training.federated.update_codec import MEMORY_NAME, UpdateCodec
 from drlctl.runtime.training.gossip.sum_weight import GossipState
-from drlctl.runtime.training.gossip_tasks import Assess
-from drlctl.runtime.training.gossip_trainer import ObserverTrainer
+from drlctl.runtime.training.gossip.tasks import Assess
+from drlctl.runtime.training.gossip.trainer import ObserverTrainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from tests.runtime.training.updates import updates_of
 from tests.runtime.training.wires import make_job

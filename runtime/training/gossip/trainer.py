@@ -16,7 +16,7 @@ from drlctl.runtime.training.common.steps import AfterStep
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
-from drlctl.runtime.training.gossip_tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 
 
 class PeerTrainer:

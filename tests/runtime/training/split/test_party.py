@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.errors import InvalidDecision, InvalidModel, InvalidTensor
-from drlctl.runtime.training.split.parties import Party, Tensors, chain_stages, loss_and_gradient, split_stages
+from drlctl.runtime.training.split.party import Party, Tensors, chain_stages, loss_and_gradient, split_stages
 
 RNG = np.random.default_rng(0)
 INPUTS = RNG.normal(size=(6, 1, 8, 8)).astype(np.float32)
