@@ -4,45 +4,46 @@
 
 For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO.  Trainings that are there already are continued.
 Then all policies run the same episodes, with pictures of the test split.  Constants are tuned and networks are chosen on other episodes.
-It prints Markdown, and writes CSV and LaTeX: into OUT with differences to the tuned queue price, into OUT/regret with those to the bound.
+The bandits learn from outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
+It prints Markdown, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule, OUT/regret and OUT/bandits.
 """
 
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from drlctl.agents.heuristics import HEURISTICS
+import msgspec
+
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.agents.tuning.rules import TUNED, fixed_costs
+from drlctl.agents.tuning.rules import fixed_costs
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import resolve
+from drlctl.experiments.results.columns import Results
+from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.running.evaluate import for_evaluation
-from drlctl.experiments.studies.policies.simulated import (
-    FIRST_SEED,
-    SPLIT,
-    Outcomes,
-    SimulatedPolicy,
-    SimulatedSummary,
-    simulate,
-    summarise_simulated,
-)
-from drlctl.experiments.studies.policies.simulated_table import write_simulated
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulate
+from drlctl.experiments.studies.policies.summarise import summarise
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, PolicySummary, Summary
+from drlctl.experiments.studies.reports import write_report
+from drlctl.runtime.files import write_json
 from drlctl.runtime.progress import Progress
-from drlctl.workflows.comparison.simulation import CLAIRVOYANT, SimulatedPart, simulate_part
-from drlctl.workflows.spread import Part
+from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
+from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 from drlctl.workflows.training.policy_training import Training, train_seeds
 
 SCENARIOS = ("calm", "congested", "cellular", "grocery", "grocery-private")
 RULE = "queue-price-tuned"
+BANDITS = ("linucb", "mu-linucb")
 
 
-def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[SimulatedSummary, SimulatedSummary]:
-    """Train and simulate in one scenario.  Returns the comparisons with RULE and with the bound."""
+def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[Summary, Summary, Summary]:
+    """Train and simulate in one scenario.  Returns the comparisons with RULE, with the bound, and of the bandits."""
     scenario, profile = resolve(name, None)
     scenario = with_queue_factors(scenario, profile)
     trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
@@ -51,38 +52,50 @@ def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Pr
         scenario=for_evaluation(scenario),
         profile=profile,
         bundles={one.bundle: load_bundle(Path(one.bundle)) for one in trained},
-        names=(CLAIRVOYANT, *HEURISTICS, *TUNED),
-        first_seed=seeds[0],
-        num_episodes=len(seeds),
+        names=(CLAIRVOYANT, *default_simulated_names(scenario)),
+        seeds=seeds,
     )
-    found = simulate_part(Part(name, part), progress) | {"best fixed in hindsight": [best_in_hindsight(part, seeds)]}
-    return summarise_simulated(part.scenario, seeds, found, RULE), summarise_simulated(part.scenario, seeds, found, CLAIRVOYANT)
+    found = simulate_part(part, progress)
+    found.results["best fixed in hindsight"] = best_in_hindsight(part, found)
+    bandits = simulate_part(msgspec.structs.replace(part, bundles={}, names=(RULE, *BANDITS)), progress)
+    return keep(part, found, RULE, out / "rule"), keep(part, found, CLAIRVOYANT, out / "regret"), keep(part, bandits, RULE, out / "bandits")
 
 
-def best_in_hindsight(part: SimulatedPart, seeds: range) -> Outcomes:
-    """The outcomes of the fixed decision with the least expected cost on these very episodes."""
-    held_out = HeldOut(part.scenario, part.profile, None, len(seeds), split=SPLIT, first_seed=seeds[0])
+def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> Summary:
+    """Summarise a comparison in a new run folder."""
+    folder = create_run(root, part.scenario, command=sys.argv, seeds=part.seeds, learned=LEARNED, reference=reference)
+    summary = summarise(folder.load_info(), part.scenario, found.results, simulator=found.simulator)
+    write_json(folder.summary, summary)
+    write_report(folder, html=False)
+    return summary
+
+
+def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
+    """The results of the fixed decision with the least expected cost on these very episodes, in the simulator of the `others`."""
+    held_out = HeldOut(part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0])
     best = Static("fixed", held_out.cost_model.decisions[int(fixed_costs(held_out).mean(axis=1).argmin())])
-    return simulate(part.scenario, part.profile, best, seeds, best)
+    event_driven = others.simulator == "event-driven"
+    return simulate(part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven).results["fixed"]
 
 
-def markdown(summaries: Sequence[SimulatedSummary], cell: Callable[[SimulatedPolicy], str]) -> str:
+def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str]) -> str:
     """A row for each policy, in the order of the mean of their costs over the reference's, and a column for each scenario."""
     ratios: dict[str, list[float]] = {}
     for one in summaries:
         for name, policy in one.policies.items():
-            ratios.setdefault(name, []).append(policy.cost.mean / one.policies[one.reference].cost.mean)
+            ratios.setdefault(name, []).append(policy.cost_mean / one.policies[str(one.reference)].cost_mean)
     rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
     names = sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name]))
     rows += [[name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)] for name in names]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def _cost(policy: SimulatedPolicy) -> str:
-    return f"{policy.cost.mean:.3f} [{policy.cost.low:.3f}, {policy.cost.high:.3f}]"
+def _cost(policy: PolicySummary) -> str:
+    low, high = policy.cost_ci95
+    return f"{policy.cost_mean:.3f} [{low:.3f}, {high:.3f}]"
 
 
-def _percent(policy: SimulatedPolicy) -> str:
+def _percent(policy: PolicySummary) -> str:
     if policy.difference is None or (share := policy.difference.relative) is None:
         return ""
     return f"{100 * share.mean:+z.1f} [{100 * share.low:z.1f}, {100 * share.high:z.1f}]"
@@ -97,13 +110,13 @@ def main() -> None:
     given = parser.parse_args()
     seeds = range(FIRST_SEED, FIRST_SEED + given.episodes)
     with ProgressLine() as progress:
-        to_rule, to_bound = zip(*(compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios), strict=True)
-    write_simulated(given.out, to_rule)
-    write_simulated(given.out / "regret", to_bound)
+        comparisons = [compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios]
+    to_rule, to_bound, bandits = zip(*comparisons, strict=True)
     print(f"SIMULATED: {given.episodes} episodes, {given.seeds} trainings, 95 % intervals")
     print(f"\nMean cost of a request\n\n{markdown(to_rule, _cost)}")
     print(f"\nCost compared with {RULE}, %\n\n{markdown(to_rule, _percent)}")
     print(f"\nRegret: cost above the clairvoyant bound, %\n\n{markdown(to_bound, _percent)}")
+    print(f"\nBandits compared with {RULE} in the event-driven simulator, %\n\n{markdown(bandits, _percent)}")
 
 
 if __name__ == "__main__":

@@ -53,8 +53,10 @@ def main(names: list[str]) -> None:
         scenario = with_queue_factors(scenario, profile)
         evaluated, rule = for_evaluation(scenario), QueuePrice(catalogued(scenario, profile))
         with patch("drlctl.envs.simulation.vectorised.episode_batch.Telemetry", TruePresent), tempfile.TemporaryDirectory() as folder:
-            knowing = simulate(evaluated, profile, BundlePolicy(train(scenario, profile, out_dir=Path(folder)).bundle), SEEDS, rule)
-        saving = saving_interval(list(knowing.cost), list(simulate(evaluated, profile, rule, SEEDS, rule).cost))
+            policy = BundlePolicy(train(scenario, profile, out_dir=Path(folder)).bundle)
+            knowing = simulate(evaluated, profile, {name: [policy]}, SEEDS, rule).results[name]
+        usual = simulate(evaluated, profile, {name: [rule]}, SEEDS, rule).results[name]
+        saving = saving_interval(knowing.by_episode("cost"), usual.by_episode("cost"))
         assert saving is not None, "costs are positive"
         print(f"{name}: the true present saves {saving.mean:.1%} (95 % interval {saving.low:.1%} to {saving.high:.1%})", flush=True)
 

@@ -18,10 +18,11 @@ from drlctl.commands.options import (
     SetOption,
     WideOption,
 )
+from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 
 if TYPE_CHECKING:
-    from drlctl.experiments.studies.policies.simulated import SimulatedSummary
+    from drlctl.experiments.studies.policies.summary import Summary
 
 
 def command(
@@ -82,120 +83,90 @@ def command(
 ) -> None:
     """Compare policies live or in the simulator.
 
-    A model without a profile is measured first.  Records, summary.json, report.html and plots/ go into the run's folder.  Exit
-    code 1 if an episode failed.
-    With --simulated, the command only prints tables; with --name it also writes them there as CSV and LaTeX.
+    summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  Before a live run, a model
+    without a profile is measured.  Exit code 1 if an episode failed.
+    With --simulated, all policies run in the same simulator: the vectorised one if it can run them all, else the slower event-driven one.
     """
-    import sys
-
-    from drlctl.envs.scenario import load_scenario
-
-    scenarios, bundles = scenario or ["congested"], bundle or []
-    if simulated:
-        if address:
-            raise typer.BadParameter("--simulated uses no nodes; give only one of both", param_hint="--address")
-        if seeds:
-            raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
-        from drlctl.console.output import note, print_json
-        from drlctl.experiments.studies.policies.simulated_table import print_simulated, write_simulated
-
-        summaries = _simulated(scenarios, settings, model, profile, bundles, policy or [], reference, requests, episodes, ray)
-        if name is not None:
-            write_simulated(out / name, summaries)
-            note(f"tables: {out / name}")
-        if as_json:
-            print_json(summaries)
-        else:
-            print_simulated(summaries, sys.stdout, wide=wide)
-        return
-    if len(scenarios) > 1 or len(bundles) > 1:
+    scenarios = scenario or ["congested"]
+    bundles = bundle or []
+    if simulated and address:
+        raise typer.BadParameter("--simulated uses no nodes; give only one of both", param_hint="--address")
+    if simulated and seeds:
+        raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
+    if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
-    chosen, only = load_scenario(scenarios[0], settings=settings), bundles[0] if bundles else None
+
     from drlctl.console.output import ProgressLine, note, print_json
+    from drlctl.envs.scenario import load_scenario
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
-    from drlctl.experiments.studies.policies.table import print_summary
+    from drlctl.runtime.extras import require
     from drlctl.system.remote import find_nodes
-    from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair
+    from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair, with_evaluation
     from drlctl.workflows.comparison.own_policies import import_policies
     from drlctl.workflows.comparison.policies import bundled_model
+    from drlctl.workflows.comparison.simulation import evaluate_simulated, simulated_pair
     from drlctl.workflows.profiles.profiling import ensure_pair
 
-    for line in left_out_notice(not_modelled(chosen)):
-        note(line)
-    chosen, fitting = (remote_pair if address else ensure_pair)(chosen, model or bundled_model(only), profile)
-    nodes = find_nodes(address, chosen, insecure=insecure, profile=fitting) if address else None
-    with ProgressLine() as progress:
-        folder, summary = evaluate_live(
-            chosen,
-            fitting,
-            bundle=only,
-            names=tuple(policy or ()),
-            own=import_policies(policy or ()),
-            reference=reference,
-            seeds=parse_seeds(seeds),
-            num_requests=requests,
-            root=out,
-            name=name,
-            nodes=nodes,
-            progress=progress,
-        )
-    if as_json:
-        print_json(summary)
-    else:
-        print_summary(summary, sys.stdout, wide=wide)
-    if folder.report.exists():
-        note(f"report: {folder.report}")
-    else:
-        from drlctl.runtime.extras import missing_extra
-
-        note(str(missing_extra("report.html was not written, because it", "report")))
-    note(f"run: {folder.path}")
-    raise typer.Exit(1 if summary.failures else 0)
-
-
-def _simulated(
-    scenarios: list[str],
-    settings: list[str] | None,
-    model: str,
-    profile: Path | None,
-    bundles: list[Path],
-    names: list[str],
-    reference: str | None,
-    num_requests: int | None,
-    num_episodes: int,
-    ray: str,
-) -> list[SimulatedSummary]:
-    from drlctl.console.output import ProgressLine
-    from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.errors import InvalidInput
-    from drlctl.runtime.extras import require
-    from drlctl.system.profiles import find_pair
-    from drlctl.workflows.comparison.evaluation import with_evaluation
-    from drlctl.workflows.comparison.policies import bundled_model
-    from drlctl.workflows.comparison.simulation import evaluate_simulated
+    chosen = [with_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
+    model = model or bundled_model(bundles[0] if bundles else None)
+    names = policy or []
+    if not simulated:
+        for line in left_out_notice(not_modelled(chosen[0])):
+            note(line)
+        pair = (remote_pair if address else ensure_pair)(chosen[0], model, profile)
+        nodes = find_nodes(address, pair.scenario, insecure=insecure, profile=pair.profile) if address else None
+        with ProgressLine() as progress:
+            folder, summary = evaluate_live(
+                *pair,
+                bundle=bundles[0] if bundles else None,
+                names=names,
+                own=import_policies(names),
+                reference=reference,
+                root=out,
+                name=name,
+                nodes=nodes,
+                progress=progress,
+            )
+        show_run(folder, wide=wide, as_json=as_json)
+        raise typer.Exit(1 if summary.failures else 0)
 
     if ray:
         require("ray")
+    shared = out / name if name is not None and len(chosen) > 1 else None
     summaries = []
-    for scenario in scenarios:
-        chosen = with_evaluation(load_scenario(scenario, settings=settings), (), num_requests)
-        found = find_pair(chosen, model or bundled_model(bundles[0] if bundles else None), profile)
-        if found is None:
-            option = f" --model {model}" if model else ""
-            raise InvalidInput(f"{chosen.name} has no profile to simulate; measure one with `drlctl profile {scenario}{option}`")
+    for pair in [simulated_pair(each, model, profile) for each in chosen]:
         with ProgressLine() as progress:
-            summaries.append(
-                evaluate_simulated(
-                    *found,
-                    bundles=bundles,
-                    names=names,
-                    reference=reference,
-                    num_episodes=num_episodes,
-                    ray=ray,
-                    progress=progress,
-                )
+            folder, summary = evaluate_simulated(
+                *pair,
+                bundles=bundles,
+                names=names,
+                reference=reference,
+                num_episodes=episodes,
+                root=shared or out,
+                name=None if shared else name,
+                ray=ray,
+                progress=progress,
             )
-    return summaries
+        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
+        summaries.append(summary)
+    if len(summaries) > 1:
+        _report_scenarios(summaries, shared, wide=wide, quiet=as_json)
+    if as_json:
+        print_json(summaries)
+
+
+def _report_scenarios(summaries: list[Summary], folder: Path | None, *, wide: bool, quiet: bool) -> None:
+    """Write the table of the differences in all scenarios into a folder, if there is one, and print it unless `quiet`."""
+    from drlctl.experiments.output.report import Report, Section
+    from drlctl.experiments.output.tables import write_tables
+    from drlctl.experiments.output.terminal import print_report
+    from drlctl.experiments.studies.policies.tables import scenarios_grid
+
+    report = Report("", [Section("", [scenarios_grid(summaries)])])
+    if folder is not None:
+        write_tables(report, folder)
+    if not quiet:
+        print_report(report, wide=wide)
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:

@@ -19,8 +19,9 @@ from drlctl.runtime.text import printable
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-PLAIN_PERIOD_S = 5.0
-"""Without a terminal a line is printed when the step changes, and otherwise at most once in this time."""
+PLAIN_PARTS = 4
+PLAIN_PERIOD_S = 30.0
+"""Without a terminal a line is printed for each of PLAIN_PARTS parts of the work, and otherwise after this time."""
 REFRESH_PERIOD_S = 0.2
 
 
@@ -59,11 +60,12 @@ def note(text: str) -> None:
 
 
 class ProgressLine:
-    """A `Progress` callback for a `with` block: a bar on stderr with the time left, or plain lines without a terminal."""
+    """A `Progress` callback for a `with` block: a bar on stderr with the time left, or a few plain lines without a terminal."""
 
     def __init__(self) -> None:
         self._progress: Progress | None = None
-        self._last_step, self._last_at_s = "", 0.0
+        self._last_part = -1
+        self._last_at_s = 0.0
 
     def __enter__(self) -> ProgressLine:
         if sys.stderr.isatty():
@@ -78,17 +80,19 @@ class ProgressLine:
 
     def __call__(self, step: str, share: float) -> None:
         """Show the current step and the share of the whole that is done, in [0, 1]."""
-        since_s, changed = time.monotonic() - self._last_at_s, step != self._last_step
+        since_s = time.monotonic() - self._last_at_s
+        part = int(share * PLAIN_PARTS)
         if self._progress is not None:
             self._progress.update(self._progress.task_ids[0], description=printable(step), completed=share)
             if since_s < REFRESH_PERIOD_S:
                 return
             self._progress.refresh()
-        elif changed or since_s >= PLAIN_PERIOD_S:
+        elif part > self._last_part or since_s >= PLAIN_PERIOD_S:
             note(f"  {share:4.0%} {step}")
         else:
             return
-        self._last_step, self._last_at_s = step, time.monotonic()
+        self._last_part = part
+        self._last_at_s = time.monotonic()
 
 
 def _make_bar() -> Progress:

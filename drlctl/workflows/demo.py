@@ -1,4 +1,4 @@
-"""`drlctl demo` as a function of seven steps: build, start, measure, train, serve, compare, report.
+"""`drlctl demo` as a function of seven steps: build, start, measure, train, simulate, check live, report.
 
 `run_demo` passes the result of each step to the next ones.  Every process that it starts is stopped, also after an error.
 """
@@ -6,36 +6,53 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import multiprocessing
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.training.train import TrainResult, train
+from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import training_notice, training_steps
-from drlctl.experiments.results.metrics import saving_text
+from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
-from drlctl.experiments.studies.policies.comparison import Matchup
-from drlctl.experiments.studies.policies.report import write_report
-from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.studies.policies.comparison import compare
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulator_for
+from drlctl.experiments.studies.policies.summarise import summarise
+from drlctl.experiments.studies.policies.summary import Summary, heuristics_among
+from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.files import write_json
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.workflows.comparison.evaluation import run_rounds
-from drlctl.workflows.comparison.matchup import SPLIT, live_matchup
-from drlctl.workflows.comparison.policies import LEARNED, default_names
+from drlctl.workflows.comparison.evaluation import episode_progress
+from drlctl.workflows.comparison.matchup import live_matchup
+from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
+from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
 from drlctl.workflows.profiles.job_profiling import job_lines
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 from drlctl.workflows.training.progress import training_progress
 
 NUM_STEPS = 7
+NUM_EPISODES = {"vectorised": 500, "event-driven": 50}
+"""Simulator -> the number of its episodes that give the verdict.  In `congested`, 500 show a saving of 1 %."""
+LEFT_OUT = ("generalist", "queue-price")
+"""Training begins with the generalist, and the queue price takes part with its tuned factors."""
+NUM_LIVE_RULES = 2
+NUM_LIVE_EPISODES = 4
+MAX_REPEATS = 2
+"""Live episodes that may be repeated because of steal time."""
+QUICK_EPISODES = 20
 QUICK_TIMESTEPS = 20_000
 QUICK_REQUESTS = 60
 QUICK_RECORD_S = 15.0
@@ -51,6 +68,9 @@ class DemoResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: dict[str, float]
     """Step -> its duration, s."""
     summary: Summary
+    """Of all policies in the simulator."""
+    live: Summary
+    """Of the best policies on live nodes."""
 
 
 class Steps:
@@ -71,10 +91,10 @@ class Steps:
 
 
 def quickened(scenario: Scenario) -> Scenario:
-    """The scenario with little training and one short episode per policy, to see that it works."""
+    """The scenario with little training and one short live episode per policy, to see that it works."""
     training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, training_steps(scenario)))
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
-    seeds = scenario.evaluation.seeds[:1]
+    seeds = scenario.evaluation.seeds[: scenario.topology.num_devices]
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
     job = scenario.job
     if job is not None:
@@ -82,23 +102,29 @@ def quickened(scenario: Scenario) -> Scenario:
     return msgspec.structs.replace(scenario, training=training, evaluation=evaluation, job=job)
 
 
-def run_demo(scenario: Scenario, root: Path, *, seed: int = 0, name: str | None = None) -> DemoResult:
-    """Run all steps.  If one raises, the run's folder keeps the results so far."""
+def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
+    """Run all steps; `quick`: see `quickened`.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    evaluated = for_evaluation(scenario)
+    scenario = quickened(scenario) if quick else scenario
     for line in (*scenario.topology.emulation_notice(), *training_notice(scenario)):
         note(line)
-    folder = create_run(root, evaluated, command=["drlctl", *sys.argv[1:]], seeds=evaluated.evaluation.seeds, learned=LEARNED, name=name)
+    seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else NUM_EPISODES[simulator_for(scenario, ())]))
+    folder = create_run(root, for_evaluation(scenario), command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=name)
     build_model(steps, scenario)
     with contextlib.ExitStack() as stack:
         nodes = start_nodes(steps, scenario, stack)
         profile = measure(steps, scenario, nodes, folder)
-    result = learn(steps, scenario, profile, seed, folder)
-    with contextlib.ExitStack() as stack:
-        matchup = serve(steps, evaluated, profile, result.bundle_path, stack)
-        summary = compare_live(steps, matchup, folder)
-    report = make_report(steps, folder)
-    return DemoResult(run=str(folder.path), report=str(report), bundle=str(result.bundle_path), seconds=steps.seconds, summary=summary)
+    evaluated, bundle, simulated = learn_and_simulate(steps, scenario, profile, seed, seeds, folder)
+    summary = summarise(folder.load_info(), evaluated, simulated.results, simulator=simulated.simulator)
+    write_json(folder.summary, summary)
+    live = check_live(steps, evaluated, profile, bundle, summary, folder)
+    with steps.step("report", "write the report"):
+        summary = msgspec.structs.replace(summary, sim_to_live=sim_to_live(read_records(RunFolder(folder.live).records), simulated.results))
+        write_json(folder.summary, summary)
+        write_report(folder)
+    return DemoResult(
+        run=str(folder.path), report=str(folder.report), bundle=str(bundle), seconds=steps.seconds, summary=summary, live=live
+    )
 
 
 def build_model(steps: Steps, scenario: Scenario) -> None:
@@ -140,31 +166,38 @@ def measure(steps: Steps, scenario: Scenario, nodes: RunningNodes, folder: RunFo
     return profile
 
 
-def learn(steps: Steps, scenario: Scenario, profile: Profile, seed: int, folder: RunFolder) -> TrainResult:
-    """Train a policy with PPO in the calibrated simulator; the best one so far is a bundle on disk."""
+def learn_and_simulate(
+    steps: Steps, scenario: Scenario, profile: Profile, seed: int, seeds: range, folder: RunFolder
+) -> tuple[Scenario, Path, Simulated]:
+    """Tune the queue price, train a policy with PPO, and simulate all policies on `seeds`; the heuristics on a second core meanwhile.
+
+    Returns the evaluated scenario with the tuned factors, the folder of the bundle, and the results.
+    """
     timesteps = training_steps(scenario)
-    with steps.step("train", f"train in the simulator, {timesteps} decisions") as line:
-        scenario = with_queue_factors(scenario, profile)
-        result = train(scenario, profile, seed=seed, out_dir=folder.training, progress=training_progress(line, timesteps))
-    saving = saving_text(result.gain_fraction, "the queue price's cost")
-    note(f"      in the simulator the learned policy {saving}")
-    return result
+    names = tuple(name for name in default_simulated_names(scenario) if name not in LEFT_OUT)
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        with steps.step("train", f"tune the best rule and train a policy in the simulator, {timesteps} decisions") as line:
+            scenario = with_queue_factors(scenario, profile)
+            rules = SimulatedPart(scenario=for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
+            of_rules = pool.submit(simulate_part, rules)
+            trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=training_progress(line, timesteps))
+        with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
+            learned = msgspec.structs.replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
+            simulated = simulate_parts([learned], done=[(rules, of_rules.result())], progress=line)
+    return rules.scenario, trained.bundle_path, simulated
 
 
-def serve(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, stack: contextlib.ExitStack) -> Matchup:
-    """The bundle in a daemon, `drlctl serve`, that the device will ask for each request."""
-    with steps.step("serve", f"serve the bundle {bundle}"):
-        return stack.enter_context(live_matchup(evaluated, profile, default_names(evaluated), bundle))
-
-
-def compare_live(steps: Steps, matchup: Matchup, folder: RunFolder) -> Summary:
-    """Compare the learned policy with the heuristics on the same arrivals, pictures and links, live and then in the simulator."""
-    num_requests, num_rounds = matchup.scenario.workload.num_requests, len(matchup.scenario.evaluation.seeds)
-    with steps.step("play", f"compare {len(matchup.policies)} policies live; rounds: {num_rounds}, requests: {num_requests}") as line:
-        return run_rounds(matchup, folder, line)
-
-
-def make_report(steps: Steps, folder: RunFolder) -> Path:
-    """Write report.html with its figures."""
-    with steps.step("report", "write the report"):
-        return write_report(folder)
+def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, summary: Summary, folder: RunFolder) -> Summary:
+    """Run the first of the simulated episodes live: the bundle in a daemon, `drlctl serve`, and the cheapest heuristics."""
+    names = heuristics_among(summary.policies, LEARNED)[:NUM_LIVE_RULES]
+    num_devices = evaluated.topology.num_devices
+    num_episodes = min(len(evaluated.evaluation.seeds), num_devices * math.ceil(NUM_LIVE_EPISODES / num_devices))
+    seeds = summary.seeds[:num_episodes]
+    evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
+    scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)
+    with (
+        steps.step("live", f"check the simulator live: {LEARNED} in a daemon, {' and '.join(names)}") as line,
+        live_matchup(scenario, profile, names, bundle) as matchup,
+    ):
+        check = create_run(folder.path, scenario, command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=folder.live.name)
+        return compare(msgspec.structs.replace(matchup, make_simulator=None), check, episode_progress(line))

@@ -21,8 +21,8 @@ import numpy as np
 
 from drlctl.experiments.results.columns import Results
 
-Place = Literal["terminal", "report", "conclusions", "techniques"]
-"""Where a metric is shown: the table that `evaluate` prints, the one in report.html, the conclusions, the table of `techniques`."""
+Place = Literal["policies", "conclusions", "techniques"]
+"""Where a metric is shown: the table of policies, the conclusions, the table of `techniques`."""
 EVERYWHERE: tuple[Place, ...] = get_args(Place)
 
 
@@ -132,7 +132,7 @@ def _count(column: str) -> Callable[[Results], float | None]:
 
 METRICS: tuple[Metric, ...] = (
     Metric(key="requests", name="requests", compute=lambda results: len(results.known("cost")), better="neither", shown_in=()),
-    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean("cost"), shown_in=("terminal", "report")),
+    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean("cost"), shown_in=("policies",)),
     Metric(
         key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_over("latency_s", np.median),
         meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",
@@ -141,11 +141,11 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_mean("miss"),
         meaning="requests without an answer by their deadline: the failed ones, and those whose answer reached the client late",
-        shown_in=("terminal", "report", "conclusions"),
+        shown_in=("policies", "conclusions"),
     ),
     Metric(
         key="failed", column="failed", name="failed requests", compute=_count("failed"),
-        meaning="requests that never got an answer", shown_in=("terminal", "report", "techniques"),
+        meaning="requests that never got an answer", shown_in=("policies", "techniques"),
     ),
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=accuracy, better="more",
@@ -171,7 +171,7 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_mean("leakage"),
         meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
-        shown_in=("report", "techniques"),
+        shown_in=("policies", "techniques"),
     ),
     Metric(
         key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_mean("reused"),
@@ -179,7 +179,7 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_over("decision_s", np.median),
-        meaning="median time until the decision was there, as the device saw it", shown_in=("terminal", "report"),
+        meaning="median time until the decision was there, as the device saw it", shown_in=("policies",),
     ),
     Metric(
         key="thinking_p50_s", name="computation of the decision", unit=US, compute=_over("thinking_s", np.median),
@@ -188,7 +188,7 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         key="fallbacks", column="fallbacks", name="fallbacks", compute=_count("fallback"),
         better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
-        shown_in=("terminal", "report"),
+        shown_in=("policies",),
     ),
     Metric(
         key="handed_over_fraction", name="handed over", unit=PERCENT, compute=_mean("handed_over"), better="neither",

@@ -3,12 +3,13 @@
 run.json                command, seeds, versions and time
 scenario.toml           the scenario with all defaults
 profile.json            measurements of the model and the nodes
-records.jsonl           one line per request and policy
+records.jsonl           one line per request and policy; not in a simulated run
 simulated.jsonl         the same policies and seeds in the simulator
+live/                   the run of the demo's live check
 training/               the training of the learned policy, if it was trained in this run (agents/training/folder.py)
 jobs.json               the training jobs of `drlctl fit`, in order
 rounds.jsonl, nodes/    of training jobs: one line per round, and the state of each node
-summary.json            all figures, computed from the records
+summary.json            all figures
 STUDY.json              the results of the studies `techniques`, `video` and `replay`, in place of summary.json
 tables/                 the numbers as CSV, and the tables as LaTeX
 report.html, plots/     the report and its figures as PNG, PDF and SVG
@@ -74,6 +75,7 @@ class RunFolder:
         self.profile = path / "profile.json"
         self.records = path / "records.jsonl"
         self.simulated = path / "simulated.jsonl"
+        self.live = path / "live"
         self.training = path / "training"
         self.rounds = path / "rounds.jsonl"
         self.nodes = path / "nodes"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, Self
 
 import msgspec
@@ -51,8 +52,6 @@ class EpisodeProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 ShowEpisode = Callable[[EpisodeProgress], None]
 """Called after each step of an evaluation."""
-ShowRecords = Callable[[Sequence[Record]], None]
-"""Called after the first attempt at each episode with its records; with none if the episode failed."""
 
 
 class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
@@ -169,7 +168,6 @@ def evaluate(
     fallback: Policy | None = None,
     writer: RecordWriter | None = None,
     progress: ShowEpisode | None = None,
-    episode_ended: ShowRecords | None = None,
 ) -> Evaluation:
     """Run `scenario`, which comes from `for_evaluation`, once per policy and seed, as `run_turns` does.
 
@@ -183,14 +181,7 @@ def evaluate(
             Turn(runner, name, policies[name], together) for name, together in schedule(list(policies), list(seeds), runner.num_devices)
         ]
         rules = scenario.evaluation
-        return run_turns(
-            turns,
-            max_repeats=rules.max_repeats,
-            keep_awake=rules.keep_awake,
-            writer=writer,
-            progress=progress,
-            episode_ended=episode_ended,
-        )
+        return run_turns(turns, max_repeats=rules.max_repeats, keep_awake=rules.keep_awake, writer=writer, progress=progress)
 
 
 def run_turns(
@@ -200,7 +191,6 @@ def run_turns(
     keep_awake: bool | None = False,
     writer: RecordWriter | None = None,
     progress: ShowEpisode | None = None,
-    episode_ended: ShowRecords | None = None,
 ) -> Evaluation:
     """Run episodes one after another, on one runner or several, and write the records of each at its end.
 
@@ -214,10 +204,10 @@ def run_turns(
     """
     live = any(turn.runner.system_kind == "live" for turn in turns)
     with kept_awake(keep_awake if live else False) as awake:
-        return _run_turns(turns, max_repeats, _TurnRunner(len(turns), writer, progress, awake), episode_ended)
+        return _run_turns(turns, max_repeats, _TurnRunner(len(turns), writer, progress, awake))
 
 
-def _run_turns(turns: Sequence[Turn], max_repeats: int, turn_runner: _TurnRunner, episode_ended: ShowRecords | None) -> Evaluation:
+def _run_turns(turns: Sequence[Turn], max_repeats: int, turn_runner: _TurnRunner) -> Evaluation:
     disturbed: list[_EndedTurn] = []
     try:
         for turn in turns:
@@ -226,8 +216,6 @@ def _run_turns(turns: Sequence[Turn], max_repeats: int, turn_runner: _TurnRunner
                 disturbed.append(ended)
             elif ended is not None:
                 turn_runner.keep(ended)
-            if episode_ended is not None:
-                episode_ended(ended.records if ended is not None else ())
         disturbed.sort(key=lambda ended: ended.host_steal or 0.0)
         for _ in range(min(max_repeats, len(disturbed))):
             first = disturbed[-1]
@@ -279,7 +267,7 @@ class _TurnRunner:
         self._next += 1
         meter = StealMeter()
         try:
-            records = runner.run(name, policy, seeds, [_Reporter(self._report, start)] if self._report is not None else [])
+            records = runner.run(name, policy, seeds, [partial(_report_step, self._report, start)] if self._report is not None else [])
         except Exception as exc:  # systems and policies may raise anything; the other episodes go on
             logger.warning("%s, seeds %s: episode failed: %s", name, seeds, exc, exc_info=not isinstance(exc, DrlctlError))
             if not repeated:
@@ -297,12 +285,5 @@ class _TurnRunner:
             self._writer.write(ended.records)
 
 
-class _Reporter:
-    """Reports the progress of an episode after each step."""
-
-    def __init__(self, report: ShowEpisode, start: EpisodeProgress) -> None:
-        self._report = report
-        self._start = start
-
-    def __call__(self, step: Step, num_ended: int) -> None:
-        self._report(msgspec.structs.replace(self._start, num_ended=num_ended))
+def _report_step(report: ShowEpisode, start: EpisodeProgress, step: Step, num_ended: int) -> None:
+    report(msgspec.structs.replace(start, num_ended=num_ended))

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.columns import by_arm, paired
+from drlctl.experiments.results.columns import Results, by_arm, paired
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.stats import rank_correlation
 from drlctl.experiments.running.rollout import Episode
@@ -71,13 +71,15 @@ def computed_as_decided(outcome: Outcome) -> bool:
     return outcome.reused == "no" and not outcome.handed_over and outcome.breakdown.handover_s == 0
 
 
-def sim_to_live(live: Sequence[Record], simulated: Sequence[Record]) -> SimToLive:
-    """Compare live records, which include replays, with the records of the same policies in the simulator."""
+def sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> SimToLive | None:
+    """Compare live records, which include replays, with the results of the same policies in a simulator; None without either."""
+    replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
+    if not replayed and not simulated:
+        return None
     arms = by_arm(live)
     errors = {name: arm.known("simulator_error_percent") for name, arm in arms.items()}
     everything = np.concatenate([*errors.values(), np.empty(0)])
-    replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
-    pairs = {name: paired(arms[name], arm) for name, arm in by_arm(simulated).items() if name in arms}
+    pairs = {name: paired(arms[name], arm) for name, arm in simulated.items() if name in arms}
     live_cost = {name: cost for name, (arm, _) in pairs.items() if (cost := arm.mean("cost")) is not None}
     simulated_cost = {name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None}
     names = list(live_cost)

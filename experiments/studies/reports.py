@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from drlctl.experiments.output.page import write_page
 from drlctl.experiments.output.report import Report
+from drlctl.experiments.output.tables import write_tables
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
 from drlctl.experiments.studies.fit.report import fit_report
 from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.experiments.studies.levels.report import LevelsRun, level_report
+from drlctl.experiments.studies.policies.comparison import summarise_run
+from drlctl.experiments.studies.policies.report import run_report
 from drlctl.experiments.studies.replay.play import PLAYED_NAME, PlayedExperiment
 from drlctl.experiments.studies.replay.report import replay_report
 from drlctl.experiments.studies.replay.settings import load_replay
@@ -20,8 +24,19 @@ from drlctl.runtime.files import read_json
 WHAT = "the results of a study"
 
 
-def read_report(folder: RunFolder) -> tuple[object, Report] | None:
-    """(the value that `--json` prints, the report); None for a comparison of policies.  Raises InvalidInput for corrupt files."""
+def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Report]:
+    """Write tables/ of a run, and with `html` also report.html and plots/.  Returns (the value that `--json` prints, the report).
+
+    Raises InvalidInput for missing or corrupt files, OSError, and MissingExtra for `html` without matplotlib.
+    """
+    value, report = _read_report(folder, html)
+    write_tables(report, folder.tables)
+    if html:
+        write_page(report, folder.report, folder.plots)
+    return value, report
+
+
+def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / EFFECTS_NAME).exists():
         effects = read_json(path, tuple[Effect, ...], WHAT)
         return effects, technique_report(effects, folder.load_scenario())
@@ -37,4 +52,5 @@ def read_report(folder: RunFolder) -> tuple[object, Report] | None:
     if folder.summary.exists() and "levels" in read_json(folder.summary, dict[str, Any], WHAT):
         levels = read_json(folder.summary, LevelsRun, WHAT)
         return levels, level_report(levels)
-    return None
+    summary = summarise_run(folder)
+    return summary, run_report(folder, summary, with_plots=html)

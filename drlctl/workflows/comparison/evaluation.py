@@ -1,4 +1,4 @@
-"""`drlctl evaluate` as a function: run every policy live, and write records, summary and report into a run folder."""
+"""`drlctl evaluate` as a function: run every policy live, and write records and summary into a run folder."""
 
 from __future__ import annotations
 
@@ -10,16 +10,13 @@ from types import MappingProxyType
 import msgspec
 
 from drlctl.agents.heuristics import HeuristicFactory
-from drlctl.console.output import note
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import EpisodeProgress, ShowEpisode, for_evaluation
-from drlctl.experiments.studies.policies.comparison import Matchup, compare
-from drlctl.experiments.studies.policies.standings import RoundPrinter
+from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.extras import installed
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.system.profiles import find_pair
@@ -36,28 +33,27 @@ def evaluate_live(
     names: Sequence[str] = (),
     own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
     reference: str | None = None,
-    seeds: Sequence[int] = (),
-    num_requests: int | None = None,
     root: Path,
     name: str | None = None,
     nodes: RemoteNodes | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `default_names`) and the bundle.  Other defaults are the scenario's.
+    """Compare the policies `names` (default: `default_names`) and the bundle.
 
-    `own`: heuristics of the user, by name; `reference`: see `reference_policy`; `nodes`: see `live_matchup`.
-    report.html and its figures need the extra `report`; without it the folder has none.
-
+    `own`: heuristics of the user, by name; `nodes`: see `live_matchup`.
+    `reference`: the policy with which the others are compared; by default the bundle's, else the first of `names`, else greedy.
     Raises what `live_matchup`, `create_run` and `compare` raise.
     """
     if profile.of_running_nodes and nodes is None:
         raise InvalidProfile(
             "the profile is of running nodes, and new ones here would have other speeds and links; add --address DEVICE or --simulated"
         )
-    evaluated = for_evaluation(with_evaluation(scenario, seeds, num_requests))
-    against = reference_policy(names, reference, evaluated, bundle is not None)
-    with live_matchup(evaluated, profile, names or default_names(evaluated), bundle, own, nodes) as matchup:
-        learned = LEARNED if bundle is not None else None
+    evaluated = for_evaluation(scenario)
+    learned = LEARNED if bundle is not None else None
+    preferred = [LEARNED, *names, "greedy"]
+    names = names or default_names(evaluated)
+    against = reference_policy([*names, learned] if learned else names, reference, preferred)
+    with live_matchup(evaluated, profile, names, bundle, own, nodes) as matchup:
         folder = create_run(
             root,
             evaluated,
@@ -69,13 +65,7 @@ def evaluate_live(
             nodes=nodes.notices if nodes is not None else (),
         )
         save_profile(profile, folder.profile)
-        summary = run_rounds(matchup, folder, progress)
-    if installed("report"):
-        from drlctl.experiments.studies.policies.report import write_report
-
-        progress("writing the report", 1.0)
-        write_report(folder)
-    return folder, summary
+        return folder, compare(matchup, folder, episode_progress(progress))
 
 
 def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
@@ -89,13 +79,6 @@ def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
     return Pair(on_running_nodes(found.scenario), found.profile)
 
 
-def run_rounds(matchup: Matchup, folder: RunFolder, progress: Progress) -> Summary:
-    """Run every policy on one seed, then on the next one, and print the standings after each round.  Raises what `compare` raises."""
-    info = folder.load_info()
-    num_rounds = len(info.seeds) // matchup.scenario.topology.num_devices
-    return compare(matchup, folder, episode_progress(progress), RoundPrinter(len(matchup.policies), num_rounds, info.learned, note))
-
-
 def with_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int | None) -> Scenario:
     """The scenario evaluated on other seeds, or with another number of requests."""
     evaluation = msgspec.structs.replace(
@@ -104,19 +87,12 @@ def with_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int 
     return msgspec.structs.replace(scenario, evaluation=evaluation)
 
 
-AGAIN = ", repeated because of steal time"
-
-
 def episode_progress(line: Progress) -> ShowEpisode:
     """The progress of an evaluation: first of the live episodes, then of the same ones in the simulator."""
-    last, system = -1, "live"
 
     def show(state: EpisodeProgress) -> None:
-        nonlocal last, system
-        if state.episode < last:
-            system = "simulated"
-        last = state.episode
+        again = ", repeated because of steal time" if state.repeated else ""
         share = (state.episode + state.num_ended / max(state.num_requests, 1)) / state.num_episodes
-        line(f"{system}: {state.policy}, seed {state.seed}{AGAIN if state.repeated else ''}", share)
+        line(f"{state.system}: {state.policy}, seed {state.seed}{again}", share)
 
     return show

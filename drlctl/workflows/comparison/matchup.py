@@ -21,11 +21,10 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.supported import is_vectorised
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
 from drlctl.experiments.running.rollout import RemotePolicy
 from drlctl.experiments.studies.policies.comparison import Matchup
-from drlctl.experiments.studies.policies.simulated import simulate
+from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
@@ -39,8 +38,6 @@ from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
-SPLIT = "test"
-"""The split with pictures on which neither the model nor the policy was trained."""
 
 
 @contextlib.contextmanager
@@ -54,9 +51,8 @@ def live_matchup(
 ) -> Iterator[Matchup]:
     """An evaluation on live nodes and in the simulator; the daemon of the bundle runs inside the `with` block.
 
-    `scenario` comes from `for_evaluation`; `names` are policies (drlctl/workflows/comparison/policies.py), to which the bundle is added.  Each
-    heuristic chooses among all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price
-    on the catalogue.
+    `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
+    all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
     `own`: heuristics beside those of drlctl, by name.
     `nodes`: use these, with the fallback that they have, and start none.  The bundle then decides in this process, like the heuristics.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
@@ -77,8 +73,8 @@ def live_matchup(
     learned = learned_rule(bundle, scenario) if bundle is not None else None
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, own, scenario, profile, all_decisions, catalogue)
-    is_fast = scenario.job is None and is_vectorised(scenario)
-    best = _best_in_simulator(scenario, profile, simulated) if bundle is not None and is_fast else None
+    fallback = QueuePrice(catalogue)
+    best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None else None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
     with contextlib.ExitStack() as stack:
         cost_model = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drlctl-"))) / "cost-model.json"
@@ -89,7 +85,6 @@ def live_matchup(
         if bundle_path is not None and nodes is None:
             daemon = stack.enter_context(served_bundle(bundle_path))
             live[LEARNED] = RemotePolicy(name=LEARNED, endpoint=str(daemon.ready["address"]))
-        fallback = QueuePrice(catalogue)
         yield Matchup(
             scenario=scenario,
             policies=with_tau_rules(names, live, scenario, learned),
@@ -106,11 +101,15 @@ def live_matchup(
         )
 
 
-def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy]) -> str | None:
-    """The heuristic that costs least in simulated episodes.  So the choice does not depend on the results of the evaluation."""
-    fallback = QueuePrice(build_cost_model(profile, scenario))
-    fast = [name for name, policy in heuristics.items() if hasattr(policy, "choose")]
-    return min(fast, key=lambda name: simulate(scenario, profile, heuristics[name], CHOICE_SEEDS, fallback).cost.mean(), default=None)
+def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy) -> str | None:
+    """The heuristic that costs least in simulated episodes, so that the choice does not depend on the results of the evaluation.
+
+    None unless the vectorised simulator can run all of them.
+    """
+    if simulator_for(scenario, heuristics.values()) != "vectorised":
+        return None
+    results = simulate(scenario, profile, {name: [policy] for name, policy in heuristics.items()}, CHOICE_SEEDS, fallback).results
+    return min(results, key=lambda name: results[name].known("cost").mean(), default=None)
 
 
 def make_policies(

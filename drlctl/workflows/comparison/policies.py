@@ -42,19 +42,16 @@ def default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
     return default_names(scenario) if tau_rules(scenario) else tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
 
 
-def reference_policy(names: Sequence[str], chosen: str | None, scenario: Scenario, learned: bool) -> str | None:
-    """The policy with which the others are compared: `chosen`, else the first of `names` or greedy.
+def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
+    """The policy with which the others are compared: `chosen`, else the first of `preferred` that takes part, else the first of all.
 
-    None if that is the learned policy, which is the default if it takes part.  Raises InvalidInput if `chosen` does not take part.
+    Raises InvalidInput if `chosen` does not take part.
     """
-    taking_part = [*(names or default_names(scenario)), *([LEARNED] if learned else [])]
-    if chosen is not None:
-        if chosen not in taking_part:
-            raise InvalidInput(unknown_name("reference", chosen, taking_part))
-        return None if chosen == LEARNED else chosen
-    if learned:
-        return None
-    return taking_part[0] if names or "greedy" not in taking_part else "greedy"
+    if chosen is None:
+        return next((name for name in preferred if name in taking_part), taking_part[0])
+    if chosen not in taking_part:
+        raise InvalidInput(unknown_name("reference", chosen, taking_part))
+    return chosen
 
 
 def tau_rules(scenario: Scenario) -> dict[str, TauSpec]:

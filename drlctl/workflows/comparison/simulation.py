@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -13,67 +14,81 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import not_modelled
+from drlctl.experiments.results.columns import Results, join_episodes
+from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
-from drlctl.experiments.studies.policies.simulated import (
-    FIRST_SEED,
-    Outcomes,
-    SimulatedSummary,
-    join,
-    simulate,
-    simulate_clairvoyant,
-    summarise_simulated,
-)
-from drlctl.runtime.errors import InvalidInput, unknown_name
-from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
+from drlctl.experiments.studies.policies.summarise import summarise
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import write_json
+from drlctl.runtime.profiling.profile import Profile, save_profile
+from drlctl.runtime.progress import Progress, silent
+from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import candidates, make_policies
 from drlctl.workflows.comparison.own_policies import import_policies
-from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names, learned_rule, policies_without_rules, with_tau_rules
+from drlctl.workflows.comparison.policies import (
+    LEARNED,
+    default_simulated_names,
+    learned_rule,
+    policies_without_rules,
+    reference_policy,
+    with_tau_rules,
+)
 from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy")
 """The best rules, with which the others are compared."""
-CLAIRVOYANT = "clairvoyant"
-"""Name of the bound (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
 EPISODES_PER_PART = 50
 """Number of episodes that a worker of a Ray cluster simulates together."""
 
 
 class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
-    """Some of the episodes, for all policies."""
+    """Policies and the episodes that they run."""
 
     scenario: Scenario
     """From `for_evaluation`."""
     profile: Profile
-    bundles: dict[str, Bundle]
+    bundles: dict[str, Bundle] = {}
     """Path -> bundle."""
     names: tuple[str, ...]
-    first_seed: int
-    num_episodes: int
+    seeds: range
+    event_driven: bool = False
+    """Whether that simulator runs them, also if the vectorised one could."""
+
+
+def simulated_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
+    """`find_pair`, which measures nothing.  Raises InvalidInput if there is no profile."""
+    found = find_pair(scenario, model, path)
+    if found is None:
+        option = f" --model {model}" if model else ""
+        raise InvalidInput(f"{scenario.name} has no profile to simulate; measure one with `drlctl profile SCENARIO{option}`")
+    return found
 
 
 def evaluate_simulated(
     scenario: Scenario,
     profile: Profile,
     *,
-    bundles: Sequence[Path],
-    names: Sequence[str],
-    reference: str | None,
+    bundles: Sequence[Path] = (),
+    names: Sequence[str] = (),
+    reference: str | None = None,
     num_episodes: int,
-    first_seed: int = FIRST_SEED,
+    root: Path,
+    name: str | None = None,
     ray: str = "",
     progress: Progress,
-) -> SimulatedSummary:
-    """Compare the policies `names` (default: `default_simulated_names`) and the bundles on the same simulated episodes.
+) -> tuple[RunFolder, Summary]:
+    """Compare the policies `names` (default: `default_simulated_names`) and the bundles, and write the summary into a new run folder.
 
     Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
     default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidConfig for CLAIRVOYANT in a
-    scenario that has no bound.
+    scenario that has no bound, and what `create_run` raises.
     """
     evaluated = for_evaluation(scenario)
     names = names or default_simulated_names(evaluated)
@@ -82,42 +97,58 @@ def evaluate_simulated(
         profile=profile,
         bundles={str(path): load_bundle(path) for path in bundles},
         names=(*names, CLAIRVOYANT) if reference == CLAIRVOYANT else tuple(names),
-        first_seed=first_seed,
-        num_episodes=num_episodes,
+        seeds=range(FIRST_SEED, FIRST_SEED + num_episodes),
     )
     _check_bundles(whole)
-    parts = [Part(f"episodes from {one.first_seed - first_seed}", one) for one in (_divided(whole) if ray else [whole])]
-    done = {part.argument.first_seed: found for part, found in spread(simulate_part, parts, ray=ray, progress=progress)}
-    in_order = [done[seed] for seed in sorted(done)]
-    found = {name: [join(trainings) for trainings in zip(*(some[name] for some in in_order), strict=True)] for name in in_order[0]}
-    against = reference or next((name for name in REFERENCES if name in found), next(iter(found)))
-    if against not in found:
-        raise InvalidInput(unknown_name("reference", against, list(found)))
-    return summarise_simulated(evaluated, range(first_seed, first_seed + num_episodes), found, against, not_modelled(evaluated))
+    _heuristics(whole)  # refuses unknown names before there is a folder
+    against = reference_policy([*_of_rules(whole.names), *_of_bundles(whole)], reference, REFERENCES)
+    learned = LEARNED if bundles else None
+    folder = create_run(
+        root, evaluated, command=["drlctl", *sys.argv[1:]], seeds=whole.seeds, learned=learned, reference=against, name=name
+    )
+    save_profile(profile, folder.profile)
+    simulator, results = simulate_parts(_divided(whole) if ray else [whole], ray=ray, progress=progress)
+    summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
+    write_json(folder.summary, summary)
+    return folder, summary
+
+
+def simulate_parts(
+    parts: Sequence[SimulatedPart], *, done: Sequence[tuple[SimulatedPart, Simulated]] = (), ray: str = "", progress: Progress
+) -> Simulated:
+    """Simulate parts of one comparison, and join them with those that are `done`.
+
+    If one part needed the event-driven simulator, the others run again in that one.
+    """
+    named = [Part(f"episodes from {one.seeds[0]}" if ray else "", one) for one in parts]
+    done = [*done, *((part.argument, found) for part, found in spread(_simulate_spread, named, ray=ray, progress=progress))]
+    again = [msgspec.structs.replace(one, event_driven=True) for one, found in done if found.simulator == "vectorised"]
+    if 0 < len(again) < len(done):
+        kept = [(one, found) for one, found in done if found.simulator == "event-driven"]
+        return simulate_parts(again, done=kept, ray=ray, progress=progress)
+    pieces: dict[str, list[Results]] = {}
+    for _, found in sorted(done, key=lambda pair: pair[0].seeds[0]):
+        for name, results in found.results.items():
+            pieces.setdefault(name, []).append(results)
+    return Simulated(done[0][1].simulator, {name: join_episodes(each) for name, each in pieces.items()})
+
+
+def simulate_part(part: SimulatedPart, progress: Progress = silent) -> Simulated:
+    """Make the policies of a part, and simulate them."""
+    progress("preparing the policies", 0.0)
+    decisions = build_cost_model(part.profile, part.scenario)
+    policies = _policies(part, decisions)
+    fallback = QueuePrice(decisions)
+    return simulate(part.scenario, part.profile, policies, part.seeds, fallback, event_driven=part.event_driven, progress=progress)
+
+
+def _simulate_spread(part: Part, progress: Progress) -> Simulated:
+    return simulate_part(part.argument, progress)
 
 
 def _divided(whole: SimulatedPart) -> list[SimulatedPart]:
-    last = whole.first_seed + whole.num_episodes
-    return [
-        msgspec.structs.replace(whole, first_seed=first, num_episodes=min(EPISODES_PER_PART, last - first))
-        for first in range(whole.first_seed, last, EPISODES_PER_PART)
-    ]
-
-
-def simulate_part(part: Part, progress: Progress) -> dict[str, list[Outcomes]]:
-    """Name of each policy -> its outcomes for each training seed."""
-    one: SimulatedPart = part.argument
-    seeds = range(one.first_seed, one.first_seed + one.num_episodes)
-    policies, fallback = _policies(one), QueuePrice(build_cost_model(one.profile, one.scenario))
-    found: dict[str, list[Outcomes]] = {}
-    if CLAIRVOYANT in one.names:
-        progress(f"simulating {CLAIRVOYANT}", 0.0)
-        decisions = candidates(fallback.cost_model, list(one.bundles.values())).decisions
-        found[CLAIRVOYANT] = [simulate_clairvoyant(one.scenario, one.profile, decisions, seeds)]
-    for index, (name, trainings) in enumerate(policies.items()):
-        progress(f"simulating {name}", index / len(policies))
-        found[name] = [simulate(one.scenario, one.profile, policy, seeds, fallback) for policy in trainings]
-    return found
+    starts = range(0, len(whole.seeds), EPISODES_PER_PART)
+    return [msgspec.structs.replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
 
 
 def _check_bundles(whole: SimulatedPart) -> None:
@@ -130,20 +161,37 @@ def _check_bundles(whole: SimulatedPart) -> None:
             note(f"{path}: {line}")
 
 
-def _policies(part: SimulatedPart) -> dict[str, list[EvaluatedPolicy]]:
+def _heuristics(part: SimulatedPart) -> set[str]:
+    """The heuristics that the names need.  Raises InvalidInput for an unknown name."""
+    known = [*HEURISTICS, *import_policies(part.names), *TUNED, CLAIRVOYANT, *([LEARNED] if part.bundles else [])]
+    return policies_without_rules(part.names, part.scenario, known) - {LEARNED, CLAIRVOYANT}
+
+
+def _of_rules(names: Sequence[str]) -> list[str]:
+    """The names that need no bundle."""
+    return [name for name in names if name.partition(", ")[0] != LEARNED]
+
+
+def _of_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
+    """Name in the results -> the name with `learned`, and the bundle of each training seed."""
+    names = [name for name in part.names if name.partition(", ")[0] == LEARNED] or [LEARNED]
+    groups = _same_but_seed(part.bundles)
+    return {name.replace(LEARNED, label, 1): (name, trainings) for label, trainings in groups.items() for name in names}
+
+
+def _policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
-    scenario, profile, bundles, names = part.scenario, part.profile, part.bundles, part.names
-    own = import_policies(names)
-    known = [*HEURISTICS, *own, *TUNED, CLAIRVOYANT, *([LEARNED] if bundles else [])]
-    heuristics, decisions = policies_without_rules(names, scenario, known) - {LEARNED, CLAIRVOYANT}, build_cost_model(profile, scenario)
-    made = make_policies(heuristics, own, scenario, profile, decisions, candidates(decisions, list(bundles.values())))
-    plain = [name for name in names if name.partition(", ")[0] in made]
-    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(plain, made, scenario).items()}
-    learned = [name for name in names if name.partition(", ")[0] == LEARNED] or [LEARNED]
-    for label, trainings in _same_but_seed(bundles).items():
-        for bundle in trainings:
-            for name, policy in with_tau_rules(learned, {LEARNED: BundlePolicy(bundle)}, scenario, learned_rule(bundle, scenario)).items():
-                policies.setdefault(name.replace(LEARNED, label, 1), []).append(policy)
+    scenario = part.scenario
+    catalogue = candidates(decisions, list(part.bundles.values()))
+    made = make_policies(_heuristics(part), import_policies(part.names), scenario, part.profile, decisions, catalogue)
+    if CLAIRVOYANT in part.names:
+        made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
+    names = [name for name in part.names if name.partition(", ")[0] in made]
+    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(names, made, scenario).items()}
+    for label, (name, trainings) in _of_bundles(part).items():
+        policies[label] = [
+            with_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, scenario, learned_rule(bundle, scenario))[name] for bundle in trainings
+        ]
     return policies
 
 

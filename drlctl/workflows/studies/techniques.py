@@ -26,6 +26,7 @@ from drlctl.experiments.running.evaluate import (
     for_evaluation,
     run_turns,
 )
+from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, effects
 from drlctl.experiments.studies.techniques.trials import Technique, Trial, all_techniques, technique_names
 from drlctl.runtime.errors import InvalidInput, unknown_name
@@ -34,7 +35,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, between
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.workflows.comparison.evaluation import episode_progress, with_evaluation
-from drlctl.workflows.comparison.matchup import SPLIT, record_sources
+from drlctl.workflows.comparison.matchup import record_sources
 from drlctl.workflows.modelling.models import show_model
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from drlctl.envs.simulation.supported import left_out_notice
 from drlctl.experiments.results.metrics import COST, metrics_in
-from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.experiments.studies.policies.summary import Comparison, Summary, heuristics_among
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
 
-VERDICTS = {"cheaper": "is cheaper than", "dearer": "is more expensive than", "unclear": "shows no clear difference to"}
+VERDICTS = {"cheaper": "cheaper than", "unclear": "no clear difference to", "dearer": "more expensive than"}
 ENOUGH_SEEDS = 5
 """With fewer seeds, intervals are several times longer."""
 OWN_SHARE = 0.99
@@ -21,8 +23,8 @@ class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
     """The conclusions as sentences in plain text."""
 
     headline: str
-    differences: tuple[str, ...] = ()
-    """Each policy against `Summary.reference`."""
+    differences: tuple[str, ...]
+    """The policies against `Summary.reference`."""
     wins: tuple[str, ...]
     """Where the learned policy is better."""
     losses: tuple[str, ...]
@@ -33,19 +35,31 @@ class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
 
 def conclude(summary: Summary) -> Conclusions:
     """The conclusions of a run.  A difference is clear if its 95 % interval does not contain 0."""
-    wins: list[str] = []
-    losses: list[str] = []
-    _rivals(summary, wins, losses)
-    _loads(summary, wins, losses)
-    _seeds(summary, wins, losses)
-    _metrics(summary, wins, losses)
+    points = [*_against_the_best(summary.comparison), *_metrics(summary)] if summary.comparison is not None else []
+    verdicts = policies_by_verdict(summary).items()
     return Conclusions(
         headline=_headline(summary),
-        differences=tuple(_differences(summary)),
-        wins=tuple(wins),
-        losses=tuple(losses),
+        differences=tuple(f"{VERDICTS[verdict]} {summary.reference}: {'; '.join(names)}" for verdict, names in verdicts if names),
+        wins=tuple(text for is_win, text in points if is_win),
+        losses=tuple(text for is_win, text in points if not is_win),
         caveats=tuple(_caveats(summary)),
     )
+
+
+def policies_by_verdict(summary: Summary) -> dict[str, list[str]]:
+    """Each key of `VERDICTS` -> the policies with that verdict against the reference, cheapest first."""
+    policies = summary.policies.items()
+    return {verdict: [name for name, one in policies if one.difference and one.difference.verdict == verdict] for verdict in VERDICTS}
+
+
+def disturbances(summary: Summary) -> list[str]:
+    """The names of the disturbances of a live run, which the caveats explain."""
+    found = {
+        "steal time": any(is_disturbed(policy.host_steal_max) for policy in summary.policies.values()),
+        "late decisions": bool(fallback_notice(summary)),
+        "failed episodes": bool(summary.failures),
+    }
+    return [name for name, has_occurred in found.items() if has_occurred]
 
 
 def host_notice(summary: Summary) -> list[str]:
@@ -82,7 +96,7 @@ def seeds_notice(summary: Summary) -> list[str]:
 
 def fallback_notice(summary: Summary) -> list[str]:
     """A sentence about the policies that decided less than `OWN_SHARE` of their live requests themselves."""
-    shares = {name: policy.fallbacks / policy.requests for name, policy in summary.policies.items()}
+    shares = {name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()}
     affected = [f"{share:.0%} of {name}'s" for name, share in shares.items() if 1 - share < OWN_SHARE]
     if not affected or summary.system != "live":
         return []
@@ -104,99 +118,57 @@ def _headline(summary: Summary) -> str:
     if comparison is None:
         best, policy = next(iter(summary.policies.items()))
         cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
-        if summary.learned is not None and len(summary.policies) > 1:
-            return f"{cheapest}; one episode beside a training job is too little to compare {summary.learned} with the others."
+        if summary.learned is not None and heuristics_among(summary.policies, summary.learned):
+            return f"{cheapest}; there are too few common episodes to compare {summary.learned} with the others."
         return f"{cheapest}."
-    ours, theirs, cost = comparison.learned, f"the best heuristic, {comparison.best_heuristic}", f"cost {comparison.difference.phrase}"
-    match comparison.difference.verdict:
-        case "cheaper":
-            return f"{ours} beats {theirs}: {cost}."
-        case "dearer":
-            return f"{ours} does not beat {theirs}: {cost}."
-        case _:
-            alike = f"They take the same decision for {comparison.alike_fraction:.0%} of the requests."
-            return f"{ours} shows no clear difference to {theirs}: {cost}. {alike}"
+    verdict = comparison.difference.verdict
+    verb = {"cheaper": "beats", "dearer": "does not beat", "unclear": "shows no clear difference to"}[verdict]
+    headline = f"{comparison.policy} {verb} the best heuristic, {comparison.reference}: cost {comparison.difference.phrase}."
+    if verdict == "unclear" and comparison.alike_fraction is not None:
+        return f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the requests."
+    return headline
 
 
-def _differences(summary: Summary) -> list[str]:
-    """Each policy against the reference."""
-    lines = []
-    for name, policy in summary.policies.items():
-        if policy.to_reference is not None:
-            lines.append(f"{name} {VERDICTS[policy.to_reference.verdict]} {summary.reference}: cost {policy.to_reference.phrase}")
-    return lines
+def _against_the_best(comparison: Comparison) -> Iterator[tuple[bool, str]]:
+    """(whether it is a win, sentence) for each load, and for the episodes."""
+    for row in comparison.by_load:
+        load = f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s)"
+        costs = f"cost {COST.write(row.cost)} against {COST.write(row.reference_cost)}"
+        yield row.difference.verdict == "cheaper", f"{VERDICTS[row.difference.verdict]} {comparison.reference} {load}: {costs}"
+    if num_lost := comparison.episodes - comparison.episodes_cheaper:
+        yield False, f"not cheaper than {comparison.reference} in {num_lost} of {comparison.episodes} episodes"
+    else:
+        yield True, f"cheaper than {comparison.reference} in each of the {comparison.episodes} episodes"
 
 
-def _rivals(summary: Summary, wins: list[str], losses: list[str]) -> None:
-    """The learned policy against each heuristic."""
-    rivals: dict[str, list[str]] = {"cheaper": [], "unclear": [], "dearer": []}
-    for name, policy in summary.policies.items():
-        if policy.of_learned is not None:
-            rivals[policy.of_learned.verdict].append(name)
-    if rivals["cheaper"]:
-        wins.append(f"cheaper than {', '.join(rivals['cheaper'])} (95 % interval of each difference below 0)")
-    if rivals["dearer"]:
-        losses.append(f"more expensive than {', '.join(rivals['dearer'])} (95 % interval of each difference above 0)")
-    if rivals["unclear"]:
-        losses.append(f"no clear difference to {', '.join(rivals['unclear'])}")
-
-
-def _loads(summary: Summary, wins: list[str], losses: list[str]) -> None:
-    for row in summary.by_load:
-        where = (
-            f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s):"
-            f" cost {COST.write(row.learned_cost)} against {COST.write(row.heuristic_cost)}"
-        )
-        match row.difference.verdict:
-            case "cheaper":
-                wins.append(f"cheaper {where}")
-            case "dearer":
-                losses.append(f"more expensive {where}")
-            case _:
-                losses.append(f"no clear difference {where}")
-
-
-def _seeds(summary: Summary, wins: list[str], losses: list[str]) -> None:
-    comparison = summary.comparison
-    if comparison is None:
-        return
-    left = summary.policies[comparison.learned].cost_by_seed
-    right = summary.policies[comparison.best_heuristic].cost_by_seed
-    shared = [seed for seed in left if seed in right]
-    lost = [seed for seed in shared if left[seed] >= right[seed]]
-    if lost:
-        losses.append(f"not cheaper than {comparison.best_heuristic} in {len(lost)} of {len(shared)} seeds ({', '.join(lost)})")
-    elif shared:
-        wins.append(f"cheaper than {comparison.best_heuristic} in each of the {len(shared)} seeds")
-
-
-def _metrics(summary: Summary, wins: list[str], losses: list[str]) -> None:
-    """The learned policy against the best heuristic of each metric, at any cost."""
-    if summary.learned is None or len(summary.policies) < 2:
-        return
+def _metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
+    """The same for the learned policy against the best heuristic of each metric, at any cost."""
+    heuristics = heuristics_among(summary.policies, summary.learned)
     for metric in metrics_in("conclusions"):
-        values = {name: value for name, policy in summary.policies.items() if (value := getattr(policy, metric.key)) is not None}
-        mine = values.pop(summary.learned, None)
+        values = {name: value for name in heuristics if (value := getattr(summary.policies[name], metric.key)) is not None}
+        mine = getattr(summary.policies[str(summary.learned)], metric.key)
         if mine is None or not values:
             continue
         best = (max if metric.better == "more" else min)(values, key=values.__getitem__)
-        ours, theirs = metric.phrase(mine), metric.phrase(values[best])
+        ours = metric.phrase(mine)
+        theirs = metric.phrase(values[best])
         if ours == theirs:
             continue
         if (mine > values[best]) == (metric.better == "more"):
-            wins.append(f"{metric.name}: {ours}, the best heuristic ({best}) {theirs}")
+            yield True, f"{metric.name}: {ours}, the best heuristic ({best}) {theirs}"
         else:
-            cost = COST.write(summary.policies[best].cost_mean)
-            losses.append(f"{metric.name}: {ours}, {best} {theirs} (at a cost of {cost} a request)")
+            yield False, f"{metric.name}: {ours}, {best} {theirs} (at a cost of {COST.write(summary.policies[best].cost_mean)} a request)"
 
 
 def _caveats(summary: Summary) -> list[str]:
     caveats = [*seeds_notice(summary), *fallback_notice(summary), *host_notice(summary), *summary.emulation, *summary.modelled]
     caveats += [*summary.nodes, *left_out_notice(summary.not_modelled)]
-    if summary.system == "simulated":
-        caveats.insert(0, "SIMULATED: all figures come from a simulator, none from a live system")
+    if summary.simulator is not None:
+        caveats.insert(0, f"SIMULATED: all policies ran in the {summary.simulator} simulator; the intervals do not include its error")
+    if summary.learned is not None and summary.policies[summary.learned].trainings == 1:
+        caveats.append(f"{summary.learned} is one training; another training seed gives another policy")
     caveats += [f"INCOMPLETE: {line}" for line in lost_episodes(summary)]
-    incomplete = [name for name, policy in summary.policies.items() if set(policy.seeds) != set(summary.seeds)]
+    incomplete = [name for name, policy in summary.policies.items() if policy.episodes != len(summary.seeds)]
     if incomplete:
         caveats.append(f"episodes are missing, so the means of these policies are not comparable: {', '.join(incomplete)}")
     if summary.comparison is not None and not summary.comparison.chosen_before:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 
 import msgspec
 
@@ -25,45 +26,26 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Value of an episode's loss drop minus the cost of its requests."""
     objective: Estimate | None
     objective_by_seed: dict[str, float]
-    learned_gains_mean: float | None = None
-    """Objective of the learned policy minus this one's, mean over the common seeds; None for the learned policy."""
-    learned_gains: Estimate | None = None
-    """Paired by seed."""
 
 
-def job_summary(records: Sequence[Record], reference: Sequence[Record]) -> JobSummary | None:
-    """Summarise a policy's jobs and compare them with the learned policy's; None without a training job."""
-    reports = [report for report in {record.seed: record.job for record in records}.values() if report is not None]
+def job_summary(records: Sequence[Record]) -> JobSummary | None:
+    """Summarise the jobs in the records of one policy; None without a training job."""
+    reports = {record.seed: record.job for record in records if record.job is not None}
     if not reports:
         return None
-    own, learned = objectives(records), objectives(reference)
-    gains = [learned[seed] - own[seed] for seed in own if seed in learned]
-    num_rounds = sum(report.num_rounds for report in reports)
-    drops = [report.loss_drop for report in reports]
+    objectives = {str(seed): -sum(record.cost for record in records if record.seed == seed) for seed in sorted(reports)}
+    num_rounds = sum(report.num_rounds for report in reports.values())
+    drops = [report.loss_drop for report in reports.values()]
     return JobSummary(
-        loss_drop_mean=_mean(drops),
+        loss_drop_mean=fmean(drops),
         loss_drop=_interval(drops),
-        final_loss_mean=_mean([report.final_loss for report in reports]),
+        final_loss_mean=fmean(report.final_loss for report in reports.values()),
         rounds_mean=num_rounds / len(reports),
-        steps_per_round=sum(report.num_steps for report in reports) / max(num_rounds, 1),
-        objective_mean=_mean(list(own.values())),
-        objective=_interval(list(own.values())),
-        objective_by_seed={str(seed): value for seed, value in own.items()},
-        learned_gains_mean=_mean(gains) if gains else None,
-        learned_gains=_interval(gains),
+        steps_per_round=sum(report.num_steps for report in reports.values()) / max(num_rounds, 1),
+        objective_mean=fmean(objectives.values()),
+        objective=_interval(list(objectives.values())),
+        objective_by_seed=objectives,
     )
-
-
-def objectives(records: Sequence[Record]) -> dict[int, float]:
-    """Seed -> objective: minus the summed cost of its requests, which includes the value of the training job."""
-    sums: dict[int, float] = {}
-    for record in records:
-        sums[record.seed] = sums.get(record.seed, 0.0) - record.cost
-    return dict(sorted(sums.items()))
-
-
-def _mean(values: Sequence[float]) -> float:
-    return float(sum(values) / len(values))
 
 
 def _interval(values: Sequence[float]) -> Estimate | None:

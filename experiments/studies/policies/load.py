@@ -1,17 +1,30 @@
-"""The paired comparison of the learned policy and the best heuristic at light, medium and heavy load."""
+"""The paired comparison of two policies at light, medium and heavy load."""
 
 from __future__ import annotations
 
+import msgspec
 import numpy as np
 
 from drlctl.experiments.results.columns import Results, paired
-from drlctl.experiments.results.difference import difference
-from drlctl.experiments.studies.policies.summary import LoadRow
+from drlctl.experiments.results.difference import Difference, difference
 
 WINDOW_S = 1.0
 """The load of a request is the number of arrivals in this time before it."""
 LEVELS = ("light", "medium", "heavy")
 """Terciles of the requests by their load."""
+
+
+class LoadRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A policy against a reference at one level of load."""
+
+    load: str
+    arrivals_low_per_s: int
+    """Fewest arrivals in the second before a request of this row."""
+    arrivals_high_per_s: int
+    requests: int
+    cost: float
+    reference_cost: float
+    difference: Difference
 
 
 def compare_by_load(arm: Results, reference: Results) -> tuple[LoadRow, ...]:
@@ -41,8 +54,8 @@ def _row(level: str, loads: np.ndarray, arm: Results, reference: Results) -> Loa
         arrivals_low_per_s=int(loads.min()),
         arrivals_high_per_s=int(loads.max()),
         requests=len(loads),
-        learned_cost=float(arm.known("cost").mean()),
-        heuristic_cost=float(reference.known("cost").mean()),
+        cost=float(arm.known("cost").mean()),
+        reference_cost=float(reference.known("cost").mean()),
         difference=found,
     )
 

@@ -1,203 +1,149 @@
-"""Evaluation on hundreds of simulated episodes, without nodes.
+"""Policies on hundreds of simulated episodes, without nodes.
 
-Policies that decide many requests at once run in the vectorised simulator, if it models the whole scenario.  All others run in the
-event-driven one, which takes a tenth of a second for each episode.  The two place the runtime's overheads differently, which changes the
-mean cost by 1 or 2 %.
+All policies of a comparison run in the same simulator, because the two place the runtime's overheads differently, which changes the mean
+cost by a few percent.  It is the vectorised one if that can run them all, and otherwise the event-driven one, which takes a tenth of a
+second for each episode.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple, cast
 
-import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
-from drlctl.agents.policy import BatchPolicy, NoDecision, Policy
+from drlctl.agents.policy import BatchPolicy, LearningPolicy, NoDecision, Policy
 from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.envs.objective import JobProgress, Objective, OutcomeQuantities, Quantities, job_price, price
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_vectorised
+from drlctl.envs.simulation.vectorised.episode_batch import Ended
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
-from drlctl.experiments.results.difference import Difference
-from drlctl.experiments.results.stats import Estimate, mean_interval, saving_interval
+from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
+from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, run_episode
-from drlctl.runtime.messages import Decision
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
+from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress, silent
 
 logger = logging.getLogger(__name__)
 
 SPLIT = "test"
 """The split with pictures on which neither the model nor the policy was trained."""
 FIRST_SEED = 700_000
-"""Seed of the first episode.  Neither training's own evaluation nor the live evaluations of the shipped scenarios use these seeds."""
+"""Seed of the first episode.  Training and tuning use other seeds."""
 NUM_TOGETHER = 256
 """Episodes that the vectorised simulator runs at the same time."""
-QUANTITIES = ("latency_s", "miss", "error", "energy_joules", "uplink_bytes")
-_Choose = Callable[[RawState], np.ndarray]
+QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
+"""The columns that are quantities of the same name (envs/objective.py)."""
 
 
-class Outcomes:
-    """Cost and quantities (envs/objective.py) of every request of a policy, float64 [episodes, requests]."""
+class Simulated(NamedTuple):
+    """The results of policies on the same episodes."""
 
-    def __init__(self, num_episodes: int, num_requests: int, *, together: bool) -> None:
-        """`together`: whether the vectorised simulator ran them."""
-        self.together = together
-        self.cost = np.zeros((num_episodes, num_requests))
-        self.quantities = {name: np.zeros((num_episodes, num_requests)) for name in QUANTITIES}
-
-    def add(self, episodes: Any, requests: Any, objective: Objective, quantities: Quantities[Any]) -> None:
-        """Enter requests that have ended, given by indices."""
-        self.cost[episodes, requests] = price(objective, quantities)
-        for name, values in self.quantities.items():
-            values[episodes, requests] = getattr(quantities, name)
+    simulator: Simulator
+    results: dict[str, Results]
 
 
-class SimulatedPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """One policy over all episodes, and over all its training seeds."""
+class Clairvoyant:
+    """The clairvoyant bound as a policy for known episodes.  It plans in the vectorised simulator, and then runs in either."""
 
-    requests: int
-    trainings: int
-    """Number of training seeds; 1 for a heuristic."""
-    together: bool
-    """Whether the vectorised simulator ran it."""
-    cost: Estimate
-    difference: Difference | None
-    """To the reference; None for the reference."""
-    latency_p50_s: float
-    latency_p95_s: float
-    miss_fraction: float
-    accuracy: float
-    energy_joules_mean: float
-    uplink_bytes_mean: float
+    name = CLAIRVOYANT
 
+    def __init__(self, scenario: Scenario, profile: Profile, decisions: tuple[Decision, ...], seeds: range) -> None:
+        """Plan all episodes.  Raises what `clairvoyant_actions` raises."""
+        self.decisions = decisions
+        self._seeds = seeds
+        self._plan = clairvoyant_actions(with_queue_factors(scenario, profile, decisions), profile, seeds, decisions=decisions, split=SPLIT)
+        self.reset(seeds[0])
 
-class SimulatedSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """All policies in one scenario."""
+    def reset(self, seed: int) -> None:
+        """Start the episode of this seed; for `choose`, also those of the next seeds."""
+        self._episode = self._seeds.index(seed)
+        self._requests = iter(self._plan[self._episode :].T)
 
-    scenario: str
-    episodes: int
-    requests_per_episode: int
-    first_seed: int
-    reference: str
-    not_modelled: tuple[str, ...]
-    policies: dict[str, SimulatedPolicy]
-    """Cheapest first."""
+    def decide(self, observation: Observation) -> Decision:
+        """The planned decision."""
+        return self.decisions[int(self._plan[self._episode, observation.request_id])]
+
+    def choose(self, raw: RawState) -> NDArray[np.int64]:
+        """The planned decisions for the next request of each episode."""
+        actions: NDArray[np.int64] = next(self._requests)[: len(raw)]
+        return actions
 
 
-def simulate(scenario: Scenario, profile: Profile, policy: EvaluatedPolicy, seeds: Sequence[int], fallback: Policy) -> Outcomes:
-    """Run a policy on one episode per seed.  `scenario` comes from `for_evaluation`; `fallback` decides when the policy cannot."""
-    if scenario.job is None and is_vectorised(scenario) and hasattr(policy, "choose"):
+def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
+    """The vectorised simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
+    are_batched = all(hasattr(policy, "choose") and not isinstance(policy, LearningPolicy) for policy in policies)
+    return "vectorised" if are_batched and scenario.job is None and is_vectorised(scenario) else "event-driven"
+
+
+def simulate(
+    scenario: Scenario,
+    profile: Profile,
+    policies: Mapping[str, Sequence[EvaluatedPolicy]],
+    seeds: Sequence[int],
+    fallback: Policy,
+    *,
+    event_driven: bool = False,
+    progress: Progress = silent,
+) -> Simulated:
+    """Run all policies in one simulator, on one episode per seed.  `scenario` comes from `for_evaluation`.
+
+    `policies`: name -> the policy for each of its training seeds.  `event_driven`: use that simulator in any case.
+    `fallback` decides when a policy cannot.  Only the event-driven simulator has one, so all policies then run again in that one.
+    """
+
+    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy], Results]) -> Simulated:
+        results = {}
+        for index, (name, trainings) in enumerate(policies.items()):
+            progress(f"{simulator} simulator: {name}", index / len(policies))
+            results[name] = join_trainings([run(policy) for policy in trainings])
+        return Simulated(simulator, results)
+
+    if not event_driven and simulator_for(scenario, (policy for each in policies.values() for policy in each)) == "vectorised":
         try:
-            return _run_together(scenario, profile, cast(BatchPolicy, policy), seeds)
-        except NoDecision:
-            logger.info("%s cannot decide every request, so the event-driven simulator runs it with its fallback", policy.name)
-    outcomes = Outcomes(len(seeds), scenario.workload.num_requests, together=False)
+            return run_all("vectorised", partial(_run_vectorised, scenario, profile, seeds))
+        except NoDecision as exc:
+            logger.info("all policies run in the event-driven simulator, because one needs its fallback: %s", exc)
+    return run_all("event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback))
+
+
+def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
-    for index, seed in enumerate(seeds):
-        episode = run_episode(system, policy, seed, num_requests=scenario.workload.num_requests, fallback=fallback)
-        for outcome in episode.outcomes:
-            outcomes.add(index, outcome.request_id, scenario.objective, OutcomeQuantities(outcome))
-        if episode.job is not None:
-            outcomes.cost[index] += job_price(scenario.objective, JobProgress(episode.job.loss_drop)) / len(episode.outcomes)
-    return outcomes
+    annotator = Annotator("", scenario, "simulated", RecordSources())
+    episodes = (run_episode(system, policy, seed, num_requests=scenario.workload.num_requests, fallback=fallback) for seed in seeds)
+    return join_episodes([results_of(annotator.records(episode)) for episode in episodes])
 
 
-def simulate_clairvoyant(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], seeds: Sequence[int]) -> Outcomes:
-    """The same for the clairvoyant bound over `decisions`.  Raises what `clairvoyant_actions` raises."""
-    tuned = with_queue_factors(scenario, profile, decisions)
-
-    def begin(some: Sequence[int]) -> _Choose:
-        actions = iter(clairvoyant_actions(tuned, profile, some, decisions=decisions, split=SPLIT).T)
-        return lambda _: next(actions)
-
-    return _run_blocks(scenario, profile, decisions, begin, seeds)
+def _run_vectorised(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
+    blocks = (seeds[first : first + NUM_TOGETHER] for first in range(0, len(seeds), NUM_TOGETHER))
+    return join_episodes([_run_together(scenario, profile, block, cast(BatchPolicy, policy)) for block in blocks])
 
 
-def _run_together(scenario: Scenario, profile: Profile, batch: BatchPolicy, seeds: Sequence[int]) -> Outcomes:
-    def begin(some: Sequence[int]) -> _Choose:
-        batch.reset(some[0])
-        return batch.choose
-
-    return _run_blocks(scenario, profile, batch.decisions, begin, seeds)
-
-
-def _run_blocks(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], begin: Callable[[Sequence[int]], _Choose], seeds: Sequence[int]
-) -> Outcomes:
-    """`begin` gets the seeds of episodes that run together, and returns what decides them."""
-    outcomes = Outcomes(len(seeds), scenario.workload.num_requests, together=True)
-    for first in range(0, len(seeds), NUM_TOGETHER):
-        some = seeds[first : first + NUM_TOGETHER]
-        choose = begin(some)
-        sim = VectorSim(scenario, profile, len(some), split=SPLIT, decisions=decisions, pool_size=len(some))
-        raw = sim.reset(some)
-        for _ in range(sim.num_requests):
-            step = sim.step(choose(raw))
-            assert step.ended.quantities is not None
-            outcomes.add(first + step.ended.env, step.ended.request, scenario.objective, step.ended.quantities)
-            raw = step.raw
-    return outcomes
+def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: BatchPolicy) -> Results:
+    sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))
+    columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
+    policy.reset(seeds[0])
+    raw = sim.reset(seeds)
+    for request in range(sim.num_requests):
+        columns["arrival_s"][0, :, request] = sim.at_s
+        step = sim.step(policy.choose(raw))
+        for name, values in _values_of(step.ended).items():
+            columns[name][0, step.ended.env, step.ended.request] = values
+        raw = step.raw
+    return Results(seeds=tuple(seeds), columns=dict(columns))
 
 
-def join(parts: Sequence[Outcomes]) -> Outcomes:
-    """The outcomes of the same policy on several groups of episodes, in their order."""
-    if len(parts) == 1:
-        return parts[0]
-    joined = Outcomes(sum(len(part.cost) for part in parts), parts[0].cost.shape[1], together=all(part.together for part in parts))
-    np.concatenate([part.cost for part in parts], out=joined.cost)
-    for name, values in joined.quantities.items():
-        np.concatenate([part.quantities[name] for part in parts], out=values)
-    return joined
-
-
-def summarise_simulated(
-    scenario: Scenario, seeds: Sequence[int], found: Mapping[str, Sequence[Outcomes]], reference: str, not_modelled: tuple[str, ...] = ()
-) -> SimulatedSummary:
-    """The summary of `found`: policy -> its outcomes, for each training seed."""
-    policies = {name: _policy(trainings, found[reference] if name != reference else None) for name, trainings in found.items()}
-    return SimulatedSummary(
-        scenario=scenario.name,
-        episodes=len(seeds),
-        requests_per_episode=scenario.workload.num_requests,
-        first_seed=seeds[0],
-        reference=reference,
-        not_modelled=not_modelled,
-        policies=dict(sorted(policies.items(), key=lambda item: item[1].cost.mean)),
-    )
-
-
-def _policy(trainings: Sequence[Outcomes], reference: Sequence[Outcomes] | None) -> SimulatedPolicy:
-    costs = _costs(trainings)
-    quantities = {name: np.concatenate([each.quantities[name] for each in trainings]) for name in QUANTITIES}
-    p50_s, p95_s = np.percentile(quantities["latency_s"], [50, 95])
-    return SimulatedPolicy(
-        requests=quantities["latency_s"].size,
-        trainings=len(trainings),
-        together=all(each.together for each in trainings),
-        cost=mean_interval(list(costs.T), [costs.mean(axis=1)]),
-        difference=_difference(costs, _costs(reference)) if reference is not None else None,
-        latency_p50_s=float(p50_s),
-        latency_p95_s=float(p95_s),
-        miss_fraction=float(quantities["miss"].mean()),
-        accuracy=1 - float(quantities["error"].mean()),
-        energy_joules_mean=float(quantities["energy_joules"].mean()),
-        uplink_bytes_mean=float(quantities["uplink_bytes"].mean()),
-    )
-
-
-def _costs(trainings: Sequence[Outcomes]) -> np.ndarray:
-    """Mean cost per request, float64 [training seeds, episodes]."""
-    return np.array([each.cost.mean(axis=1) for each in trainings])
-
-
-def _difference(costs: np.ndarray, others: np.ndarray) -> Difference:
-    """The difference between two policies, [training seeds, episodes] each, on the same episodes."""
-    own, other = costs.mean(axis=0)[:, None], others.mean(axis=0)[:, None]
-    trainings = [costs.mean(axis=1), others.mean(axis=1)]
-    saving = saving_interval(own, other, trainings)
-    return Difference(absolute=mean_interval(own - other, trainings), relative=-saving if saving is not None else None)
+def _values_of(ended: Ended) -> dict[str, FloatArray]:
+    assert ended.quantities is not None
+    quantities = {name: getattr(ended.quantities, name) for name in QUANTITIES}
+    terms = {term_column(term): values for term, values in ended.terms.items()}
+    return {"cost": ended.cost, "right": 1 - ended.quantities.error, **quantities, **terms}

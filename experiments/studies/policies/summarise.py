@@ -1,9 +1,9 @@
-"""The summary of a run, computed from its records.  The same records give the same summary."""
+"""Compute the summary of a live or simulated comparison.  The same results give the same summary."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import numpy as np
@@ -11,18 +11,18 @@ import numpy as np
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import not_modelled
-from drlctl.experiments.results.columns import results_of
-from drlctl.experiments.results.difference import difference as difference_of
+from drlctl.experiments.results.columns import Results, paired, term_column
+from drlctl.experiments.results.difference import difference
 from drlctl.experiments.results.metrics import measure
 from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.placement import choice
-from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.job_summary import job_summary
 from drlctl.experiments.studies.policies.load import compare_by_load
-from drlctl.experiments.studies.policies.summary import Comparison, DecisionShare, PolicySummary, Summary
+from drlctl.experiments.studies.policies.summary import Comparison, DecisionShare, PolicySummary, Simulator, Summary, heuristics_among
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown, Decision
 
@@ -46,33 +46,28 @@ LATENCY_PARTS = (
 def summarise(
     info: RunInfo,
     scenario: Scenario,
-    records: Sequence[Record],
+    results: Mapping[str, Results],
     *,
-    simulated: Sequence[Record] = (),
+    simulator: Simulator | None = None,
+    records: Sequence[Record] = (),
+    gap: SimToLive | None = None,
     failures: Sequence[EpisodeFailure] = (),
-    learned: str | None = None,
 ) -> Summary:
-    """Compute the summary of a run.  `scenario` is the evaluated one; `learned` is the policy to compare with the others.
+    """The summary of the `results` of each policy.  `scenario` is the evaluated one.
 
-    Raises InvalidInput without records.
+    `simulator`: the one that gave the results; None if they are live.  `records`: those of live results, for the details of each policy.
+    Raises InvalidInput without results.
     """
-    groups = by_policy(records)
-    if not groups:
+    if not results:
         reasons = "; ".join(sorted({failure.error for failure in failures})) or "no episode was run"
         raise InvalidInput(f"run {info.name} has no records to summarise: {reasons}")
-    learned = learned if learned in groups else None
-    has_job = any(record.job is not None for record in records)  # a training job has one result per episode, not per request
-    compared = learned if learned is None or not has_job or len({record.seed for record in groups[learned]}) > 1 else None
-    reference = info.reference if info.reference in groups and (not has_job or len(info.seeds) > 1) else None
-    policies = {
-        name: _policy(
-            rows,
-            groups[compared] if compared not in (None, name) else (),
-            groups[reference] if reference not in (None, name) else (),
-        )
-        for name, rows in groups.items()
-    }
-    comparison = _comparison(policies, groups, compared, info.best_heuristic)
+    learned = info.learned if info.learned in results else None
+    reference = info.reference or learned
+    groups = by_policy(records)
+    policies = {name: _policy(arm, results.get(reference) if reference and reference != name else None) for name, arm in results.items()}
+    policies |= {name: _with_details(policies[name], results[name], group) for name, group in groups.items()}
+    policies = dict(sorted(policies.items(), key=lambda item: item[1].cost_mean))
+    best = _best_heuristic(policies, learned, info.best_heuristic)
     return Summary(
         run=info.name,
         scenario=scenario.name,
@@ -83,7 +78,8 @@ def summarise(
         requests_per_episode=scenario.workload.num_requests,
         created_at=info.created_at,
         versions=info.versions,
-        system=records[0].system,
+        system="live" if simulator is None else "simulated",
+        simulator=simulator,
         emulation=tuple(scenario.topology.emulation_notice()),
         nodes=info.nodes,
         modelled=MODELLED,
@@ -91,13 +87,10 @@ def summarise(
         not_modelled=not_modelled(scenario),
         method=METHOD,
         learned=learned,
-        reference=reference,
-        policies=dict(sorted(policies.items(), key=lambda item: item[1].cost_mean)),
-        comparison=comparison,
-        by_load=compare_by_load(results_of(groups[comparison.learned]), results_of(groups[comparison.best_heuristic]))
-        if comparison and not has_job
-        else (),
-        sim_to_live=sim_to_live(records, simulated) if simulated or _has_replays(records) else None,
+        reference=reference if reference in results else None,
+        policies=policies,
+        comparison=_comparison(learned, best, best == info.best_heuristic, results, groups) if learned and best else None,
+        sim_to_live=gap,
         failures=tuple(failures),
     )
 
@@ -120,60 +113,71 @@ def latency_parts(breakdown: Breakdown) -> tuple[float, ...]:
     )
 
 
-def _policy(records: Sequence[Record], learned: Sequence[Record], reference: Sequence[Record]) -> PolicySummary:
-    cost = mean_interval(_by_seed(records))
-    parts = [latency_parts(record.breakdown) for record in records if not record.failed]
+def _policy(arm: Results, reference: Results | None) -> PolicySummary:
+    cost = mean_interval(arm.by_episode("cost"), [arm.by_training("cost")])
+    terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
     return PolicySummary(
-        **measure(results_of(records), PolicySummary),
+        **measure(arm, PolicySummary),
+        episodes=len(arm.seeds),
+        trainings=arm.num_trainings,
         cost_ci95=(cost.low, cost.high),
-        memory_bytes={tier: max(record.memory_bytes[index] for record in records) for index, tier in enumerate(TIERS)},
-        host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
-        episodes_repeated=len({record.seed for record in records if record.attempts > 1}),
-        exits=_exit_shares(records),
-        seeds=tuple(sorted({record.seed for record in records})),
-        statuses=dict(Counter(record.status for record in records).most_common()),
-        decided_by=dict(Counter(record.decided_by for record in records).most_common()),
-        cost_terms={term: float(np.mean([record.cost_terms.get(term, 0.0) for record in records])) for term in _terms(records)},
-        cost_by_seed={str(seed): float(np.mean(costs)) for seed, costs in _costs_by_seed(records).items()},
-        latency_parts_s=dict(zip(LATENCY_PARTS, np.mean(parts, axis=0).tolist(), strict=True)) if parts else {},
-        decisions=_decision_shares(records),
-        of_learned=difference_of(results_of(learned), results_of(records)) if learned else None,
-        job=job_summary(records, learned),
-        to_reference=difference_of(results_of(records), results_of(reference)) if reference else None,
+        difference=difference(arm, reference) if reference is not None and _can_compare(arm, reference) else None,
+        cost_terms={term: arm.mean(term_column(term)) or 0.0 for term in terms},
     )
 
 
-def _terms(records: Sequence[Record]) -> tuple[str, ...]:
-    return tuple(TERMS) if all(record.job is None for record in records) else (*TERMS, TRAINING_TERM)
+def _has_job(arm: Results) -> bool:
+    return arm.mean(term_column(TRAINING_TERM)) is not None
 
 
-def _exit_shares(records: Sequence[Record]) -> dict[str, float]:
-    counts = Counter(str(record.exit) for record in records if record.exit is not None)
-    total = counts.total()
-    return {exit: count / total for exit, count in sorted(counts.items())}
+def _can_compare(arm: Results, reference: Results) -> bool:
+    """A training job has one result per episode, so a single episode cannot be divided for an interval."""
+    return not _has_job(arm) or len({*arm.seeds} & {*reference.seeds}) > 1
+
+
+def _with_details(policy: PolicySummary, arm: Results, records: Sequence[Record]) -> PolicySummary:
+    parts = [latency_parts(record.breakdown) for record in records if not record.failed]
+    exits = Counter(str(record.exit) for record in records if record.exit is not None)
+    return msgspec.structs.replace(
+        policy,
+        memory_bytes={tier: max(record.memory_bytes[index] for record in records) for index, tier in enumerate(TIERS)},
+        exits={exit: count / exits.total() for exit, count in sorted(exits.items())},
+        seeds=arm.seeds,
+        statuses=dict(Counter(record.status for record in records).most_common()),
+        decided_by=dict(Counter(record.decided_by for record in records).most_common()),
+        cost_by_seed={str(seed): float(costs.mean()) for seed, costs in zip(arm.seeds, arm.by_episode("cost"), strict=True)},
+        latency_parts_s=dict(zip(LATENCY_PARTS, np.mean(parts, axis=0).tolist(), strict=True)) if parts else {},
+        decisions=_decision_shares(records),
+        host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
+        episodes_repeated=len({record.seed for record in records if record.attempts > 1}),
+        job=job_summary(records),
+    )
+
+
+def _best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None) -> str | None:
+    """The heuristic that was `chosen` beforehand, or else the first one, among those with the most episodes."""
+    names = heuristics_among(policies, learned)
+    complete = [name for name in names if policies[name].episodes == max(policies[other].episodes for other in names)]
+    return chosen if chosen in complete else next(iter(complete), None)
 
 
 def _comparison(
-    policies: dict[str, PolicySummary], groups: dict[str, list[Record]], learned: str | None, found: str | None
+    learned: str, best: str, chosen_before: bool, results: Mapping[str, Results], groups: Mapping[str, Sequence[Record]]
 ) -> Comparison | None:
-    """The learned policy against the heuristic that was `found` best beforehand, or else against the cheapest one."""
-    others = [
-        name for name in policies if learned is None or name.partition(", ")[0] != learned
-    ]  # `learned, tau 5` is the same policy with a fixed tau
-    if learned is None or not others:
+    arm, reference = paired(results[learned], results[best])
+    found = difference(arm, reference)
+    if found is None or not _can_compare(arm, reference):
         return None
-    most_seeds = max(len(policies[name].seeds) for name in others)
-    complete = [name for name in others if len(policies[name].seeds) == most_seeds]
-    best = found if found in complete else min(complete, key=lambda name: policies[name].cost_mean)
-    difference = policies[best].of_learned
-    if difference is None:
-        return None
+    episodes = zip(arm.by_episode("cost"), reference.by_episode("cost"), strict=True)
     return Comparison(
-        learned=learned,
-        best_heuristic=best,
-        difference=difference,
-        alike_fraction=_alike(groups[learned], groups[best]),
-        chosen_before=best == found,
+        policy=learned,
+        reference=best,
+        chosen_before=chosen_before,
+        difference=found,
+        episodes=len(arm.seeds),
+        episodes_cheaper=sum(bool(own.sum() < other.sum()) for own, other in episodes),
+        alike_fraction=_alike(groups[learned], groups[best]) if groups else None,
+        by_load=() if _has_job(arm) else compare_by_load(arm, reference),
     )
 
 
@@ -187,18 +191,6 @@ def _without_tau(decision: Decision | None) -> Decision | None:
     return msgspec.structs.replace(decision, tau=None) if decision is not None and decision.tau is not None else decision
 
 
-def _by_seed(records: Sequence[Record]) -> list[np.ndarray]:
-    return [np.array(costs) for costs in _costs_by_seed(records).values()]
-
-
-def _costs_by_seed(records: Sequence[Record]) -> dict[int, list[float]]:
-    """Seed -> costs in request order."""
-    costs: dict[int, list[float]] = {}
-    for record in sorted(records, key=lambda record: record.key):
-        costs.setdefault(record.seed, []).append(record.cost)
-    return costs
-
-
 def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
     counts = Counter(
         (record.placement, choice(record.decision, record.placement), record.decision.variant, record.decision.exit)
@@ -210,7 +202,3 @@ def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
         DecisionShare(placement=place, choice=sent, variant=variant, exit=exit, fraction=count / total)
         for (place, sent, variant, exit), count in counts.most_common()
     )
-
-
-def _has_replays(records: Sequence[Record]) -> bool:
-    return any(record.simulated_status is not None for record in records)

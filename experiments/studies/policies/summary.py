@@ -1,8 +1,10 @@
-"""The summary of a run: the content of summary.json, which `drlctl.experiments.studies.policies.summarise` computes from records."""
+"""The summary of a live or simulated comparison of policies: the content of summary.json."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -12,17 +14,21 @@ from drlctl.experiments.results.records import SystemKind
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.job_summary import JobSummary
+from drlctl.experiments.studies.policies.load import LoadRow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
 
-SCHEMA = 2
+SCHEMA = 3
+CLAIRVOYANT = "clairvoyant"
+"""Name of the bound that knows the future (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
+Simulator = Literal["vectorised", "event-driven"]
 
 
 class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
     """The share of one kind of decision."""
 
     placement: str
-    choice: str = ""
+    choice: str
     """What the device sends, and where to (experiments/running/placement.py)."""
     variant: str
     exit: int
@@ -31,61 +37,52 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PolicySummary(Figures, frozen=True, kw_only=True):
-    """One policy over all its requests."""
+    """One policy over all its requests.  The fields with defaults come from records, which only live runs have."""
 
+    episodes: int
+    trainings: int
+    """Number of training seeds; 1 for a heuristic."""
     cost_ci95: tuple[float, float]
-    memory_bytes: dict[str, int]
-    """Tier -> peak resident set size of its node."""
-    exits: dict[str, float]
-    """Exit -> share of the answers."""
-    seeds: tuple[int, ...]
-    statuses: dict[str, int]
-    decided_by: dict[str, int]
+    difference: Difference | None
+    """This policy's cost against that of `Summary.reference`; None for the reference."""
     cost_terms: dict[str, float]
     """Mean cost by term; they sum to cost_mean."""
-    cost_by_seed: dict[str, float]
-    latency_parts_s: dict[str, float]
+    memory_bytes: dict[str, int] = msgspec.field(default_factory=dict)
+    """Tier -> peak resident set size of its node."""
+    exits: dict[str, float] = msgspec.field(default_factory=dict)
+    """Exit -> share of the answers."""
+    seeds: tuple[int, ...] = ()
+    statuses: dict[str, int] = msgspec.field(default_factory=dict)
+    decided_by: dict[str, int] = msgspec.field(default_factory=dict)
+    cost_by_seed: dict[str, float] = msgspec.field(default_factory=dict)
+    latency_parts_s: dict[str, float] = msgspec.field(default_factory=dict)
     """Mean of each part of the breakdown over answered requests."""
-    decisions: tuple[DecisionShare, ...]
+    decisions: tuple[DecisionShare, ...] = ()
     """Most frequent first."""
     host_steal_max: float | None = None
     """Largest steal time of an episode, as a share of this machine's processor time."""
     episodes_repeated: int = 0
     """Episodes that were repeated because of steal time."""
-    of_learned: Difference | None = None
-    """The learned policy's cost minus this one's; None for the learned policy."""
-    to_reference: Difference | None = None
-    """This policy's cost minus that of `Summary.reference`; None for the reference."""
     job: JobSummary | None = None
     """The training jobs beside the episodes.  Costs include their value, spread over the requests."""
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
-    """The learned policy against the best heuristic of the same run, request by request."""
+    """The learned policy against the best heuristic, request by request."""
 
-    learned: str
-    best_heuristic: str
+    policy: str
+    """The learned policy."""
+    reference: str
     """The heuristic with the lowest mean cost in the simulator, on other seeds, or else in this run among those that ran on most seeds."""
+    chosen_before: bool
+    """Whether that heuristic was chosen on other seeds."""
     difference: Difference
-    """The learned policy's cost minus the heuristic's."""
-    alike_fraction: float
-    """Share of the requests for which both took the same decision."""
-    chosen_before: bool = False
-    """Whether the best heuristic was chosen on other seeds."""
-
-
-class LoadRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The comparison at one level of load."""
-
-    load: str
-    arrivals_low_per_s: int
-    """Fewest arrivals in the second before a request of this row."""
-    arrivals_high_per_s: int
-    requests: int
-    learned_cost: float
-    heuristic_cost: float
-    difference: Difference
-    """The learned policy's cost minus the heuristic's."""
+    episodes: int
+    episodes_cheaper: int
+    """Episodes in which the learned policy cost less."""
+    alike_fraction: float | None
+    """Share of the requests for which both took the same decision; None without records."""
+    by_load: tuple[LoadRow, ...]
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,33 +99,40 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str
     versions: dict[str, str]
     system: SystemKind
+    simulator: Simulator | None
+    """The simulator in which all policies ran; None for a live run."""
     emulation: tuple[str, ...]
     """One sentence for each emulated part of the topology."""
-    nodes: tuple[str, ...] = ()
+    nodes: tuple[str, ...]
     """Sentences about the nodes, if they were running before."""
     modelled: tuple[str, ...]
     """One sentence for each figure that is modelled, not measured."""
-    kept_awake: bool = False
+    kept_awake: bool
     """Whether the processors of this machine were kept busy (runtime/host/keep_awake.py)."""
-    not_modelled: tuple[str, ...] = ()
+    not_modelled: tuple[str, ...]
     """Features of the scenario that the simulator does not model (envs/simulation/supported.py)."""
     method: str
     learned: str | None
-    reference: str | None = None
-    """The policy with which the others are compared; None if that is the learned one."""
+    reference: str | None
+    """The policy against which the differences of the others are taken; None if it has no results."""
     policies: dict[str, PolicySummary]
     """Cheapest first."""
     comparison: Comparison | None
-    by_load: tuple[LoadRow, ...]
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
 
 
+def heuristics_among(names: Iterable[str], learned: str | None) -> list[str]:
+    """The names without the bound and the learned policy, also with a fixed tau as in `learned, tau 5`."""
+    return [name for name in names if name.partition(", ")[0] not in (learned, CLAIRVOYANT)]
+
+
 def load_summary(path: Path) -> Summary:
     """Read summary.json.  Raises InvalidInput if it is missing, corrupt or of another schema."""
-    summary = read_json(path, Summary, "a summary of `drlctl evaluate` or `drlctl demo`")
+    fix = f"write it again with `drlctl report {path.parent}`"
+    summary = read_json(path, Summary, "a summary of `drlctl evaluate` or `drlctl demo`", fix=fix)
     if summary.schema != SCHEMA:
-        raise InvalidInput(f"{path} has schema {summary.schema}, expected {SCHEMA}; write it again with `drlctl report {path.parent}`")
+        raise InvalidInput(f"{path} has schema {summary.schema}, expected {SCHEMA}; {fix}")
     return summary
 
 

@@ -1,29 +1,112 @@
-"""A run's results as flat tables: CSV files that pandas reads, and LaTeX.
-
-requests.csv    one line per request and policy, with every field of its record
-policies.csv    one line per policy, with every number of its summary
-policies.tex    the table that the terminal shows
-
-Columns have the names of the fields in records.jsonl and summary.json, joined by dots: `breakdown.queue_s.edge`.  Units are SI.
-"""
+"""The tables of a comparison of policies."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 
-import msgspec
+from drlctl.envs.objective import TRAINING_TERM
+from drlctl.experiments.output.palette import INK, policy_colour
+from drlctl.experiments.output.report import Cell, Grid
+from drlctl.experiments.results.difference import TOO_FEW, USELESS
+from drlctl.experiments.results.metrics import COST, Metric, metrics_in
+from drlctl.experiments.running.sim_to_live import SimToLive
+from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
-from drlctl.experiments.output.tables import as_csv, as_latex
-from drlctl.experiments.results.records import Record
-from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.experiments.studies.policies.table import comparison_grid
-from drlctl.runtime.files import write_atomically
+
+def policies_grid(summary: Summary, name: str = "policies") -> Grid:
+    """The policies, cheapest first, with the best value of each metric marked.  A column without any value is left out."""
+    cost, *metrics = metrics_in("policies")
+    policies = summary.policies.values()
+    columns: dict[str, Sequence[str | Cell]] = {
+        "policy": [_name(summary, policy) for policy in summary.policies],
+        "trained": [f"{policy.trainings} times" if policy.trainings > 1 else "" for policy in policies],
+        cost.title: _cells(cost, summary),
+        "difference": [policy.difference.text if policy.difference else "" for policy in policies],
+        "95 % interval": [policy.difference.interval if policy.difference else "" for policy in policies],
+        **{metric.title: _cells(metric, summary) for metric in metrics},
+        "95 % interval of the cost": [_cost_interval(policy) for policy in policies],
+    }
+    return _grid(columns, summary.learned, name)
 
 
-def write_tables(folder: Path, records: Sequence[Record], summary: Summary) -> None:
-    """Write all tables into a folder.  Raises OSError."""
-    policies = ({"policy": name, **msgspec.to_builtins(policy)} for name, policy in summary.policies.items())
-    write_atomically(folder / "requests.csv", as_csv(map(msgspec.to_builtins, records)).encode())
-    write_atomically(folder / "policies.csv", as_csv(policies).encode())
-    write_atomically(folder / "policies.tex", as_latex(comparison_grid(summary)).encode())
+def scenarios_grid(summaries: Sequence[Summary]) -> Grid:
+    """The differences of the policies in every scenario."""
+    names = dict.fromkeys(name for summary in summaries for name in summary.policies)
+    return Grid(
+        header=("difference", *(summary.scenario for summary in summaries)),
+        rows=tuple((name, *(_difference(summary.policies.get(name)) for summary in summaries)) for name in names),
+        name="scenarios",
+    )
+
+
+def job_grid(summary: Summary) -> Grid | None:
+    """The training jobs beside the policies, the best objective first; None if there are none."""
+    jobs = {name: policy.job for name, policy in summary.policies.items() if policy.job is not None}
+    if not jobs:
+        return None
+    costs = [summary.policies[name].cost_mean - summary.policies[name].cost_terms[TRAINING_TERM] for name in jobs]
+    columns = {
+        "policy": list(jobs),
+        "objective": [f"{job.objective_mean:.2f}" for job in jobs.values()],
+        "95 % interval": [f"{job.objective.low:+.2f} to {job.objective.high:+.2f}" if job.objective else "" for job in jobs.values()],
+        "loss fall": [f"{job.loss_drop_mean:.3f}" for job in jobs.values()],
+        "last loss": [f"{job.final_loss_mean:.3f}" for job in jobs.values()],
+        "rounds": [f"{job.rounds_mean:.1f}" for job in jobs.values()],
+        "local steps per round": [f"{job.steps_per_round:.1f}" for job in jobs.values()],
+        "cost of a request": [COST.write(cost) for cost in costs],
+    }
+    return _grid(columns, summary.learned)
+
+
+def gap_grid(gap: SimToLive) -> Grid:
+    """For each policy its cost, live and simulated, and the error of replayed latencies."""
+    names = sorted(gap.latency_median_abs_pct_error_by_policy, key=lambda name: gap.cost_live.get(name, 0.0))
+
+    def column(values: Mapping[str, float | None], form: str) -> list[str]:
+        return ["" if values.get(name) is None else form.format(values[name]) for name in names]
+
+    columns = {
+        "policy": names,
+        "cost live": column(gap.cost_live, "{:.3f}"),
+        "cost simulated": column(gap.cost_simulated, "{:.3f}"),
+        "error of the cost": column(gap.cost_pct_error_by_policy, "{:+.1f}%"),
+        "latency, median error of the replay": column(gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"),
+    }
+    return _grid(columns, None)
+
+
+def _grid(columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = "") -> Grid:
+    """A table of the columns that are not empty."""
+    shown = {title: cells for title, cells in columns.items() if any(map(str, cells))}
+    policies = [str(cell) for cell in columns["policy"]]
+    emphasised = policies.index(learned) if learned in policies else None
+    return Grid(header=tuple(shown), rows=tuple(zip(*shown.values(), strict=True)), emphasised=emphasised, name=name)
+
+
+def _name(summary: Summary, name: str) -> Cell:
+    colour = policy_colour(name, summary.policies, summary.learned)
+    return Cell(name, colour="var(--ink)" if colour == INK else colour)  # the ink of the page is light in dark mode
+
+
+def _cells(metric: Metric, summary: Summary) -> list[Cell]:
+    """A column in which all cells with the text of the best value are marked, unless all are equal."""
+    policies = summary.policies.values()
+    known = {value: metric.cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
+    has_best = metric.better != "neither" and len(set(known.values())) > 1
+    best = known[min(known) if metric.better == "less" else max(known)] if has_best else None
+    return [
+        Cell(metric.cell(policy), _reasons(policy) if metric.key == "failed" else "", metric.cell(policy) == best) for policy in policies
+    ]
+
+
+def _reasons(policy: PolicySummary) -> str:
+    return ", ".join(f"{status} {count}" for status, count in policy.statuses.items() if status != "ok")
+
+
+def _cost_interval(policy: PolicySummary) -> str:
+    low, high = policy.cost_ci95
+    return TOO_FEW if 0 < low * USELESS < high else f"{COST.write(low)} to {COST.write(high)}"
+
+
+def _difference(policy: PolicySummary | None) -> str:
+    return f"{policy.difference.text} ({policy.difference.interval})" if policy and policy.difference else ""

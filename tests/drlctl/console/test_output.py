@@ -40,14 +40,13 @@ def test_json_is_json(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_progress_off_a_terminal_is_plain_lines(capsys: pytest.CaptureFixture[str]) -> None:
-    """Without a terminal, progress is a timestamped line on stderr whenever the text changes."""
+    """Without a terminal, progress is a timestamped line on stderr for each quarter of the work."""
     with ProgressLine() as line:
-        line("one", 0.0)
-        line("one", 0.5)
-        line("two", 1.0)
+        for number in range(100):
+            line(f"episode {number}", number / 100)
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert [text[9:] for text in captured.err.splitlines()] == ["    0% one", "  100% two"]
+    assert [text[9:].strip() for text in captured.err.splitlines()] == [f"{number}% episode {number}" for number in (0, 25, 50, 75)]
     assert "\x1b" not in captured.err
 
 

@@ -103,13 +103,19 @@ def test_techniques_off_and_on(digits_model: Path, scenario_path: Path, tmp_path
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
-    """The demo prints seven steps, and writes a report, a bundle and a summary of all policies."""
-    done = run_cli("demo", "--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo", "--json", timeout_s=LIMIT_S)
+    """The demo prints seven steps, simulates all policies, runs the best three live, and writes a report and a bundle."""
+    arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
+    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert list(result["seconds"]) == ["model", "nodes", "profile", "train", "serve", "play", "report"]
+    assert list(result["seconds"]) == ["model", "nodes", "profile", "train", "simulate", "live", "report"]
     assert all(f"[{number}/7]" in done.stderr for number in range(1, 8))
-    assert len(result["summary"]["policies"]) == 9
-    assert result["summary"]["failures"] == []
-    assert Path(result["report"]).read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
+    simulated = result["summary"]
+    live = result["live"]
+    assert (simulated["simulator"], len(simulated["policies"])) == ("vectorised", 15)
+    cheapest = [name for name in simulated["policies"] if name != "learned"][:2]
+    assert live["policies"].keys() == simulated["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
+    assert live["policies"]["learned"]["decided_by"] == {"controller": 15}
+    assert live["failures"] == []
+    assert "LIVE check" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()

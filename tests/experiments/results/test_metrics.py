@@ -31,17 +31,26 @@ def test_every_field_has_its_metric() -> None:
 
 def test_every_shown_metric_has_its_words() -> None:
     """Every metric in tables has a title, and every one in sentences a name."""
-    for place in ("terminal", "report", "conclusions", "techniques"):
+    for place in ("policies", "conclusions", "techniques"):
         shown = metrics_in(place)  # type: ignore[arg-type]
         assert all(metric.column and metric.name for metric in shown)
         assert len({metric.title for metric in shown}) == len(shown)
 
 
 def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
-    """The figures of an old run stay the same when they are computed again."""
+    """The figures of an old run stay the same when they are computed again.  Its summary has the names of schema 2."""
     shutil.copytree(OLD_RUN, tmp_path / "run")
     old = msgspec.json.decode((OLD_RUN / "summary.json").read_bytes())
-    del old["modelled"]  # texts may change
+    del old["modelled"], old["schema"]  # texts may change
+    old["reference"] = old["learned"]
+    comparison = old["comparison"]
+    comparison |= {"policy": comparison.pop("learned"), "reference": comparison.pop("best_heuristic"), "by_load": old.pop("by_load")}
+    for row in comparison["by_load"]:
+        row |= {"cost": row.pop("learned_cost"), "reference_cost": row.pop("heuristic_cost")}
+    for policy in old["policies"].values():
+        del policy["to_reference"]
+        if opposite := policy.pop("of_learned", None):
+            policy["difference"] = {"absolute": {"mean": -opposite["absolute"]["mean"]}}
     before, after = _flat(old), _flat(msgspec.json.decode(encode_json(summarise_run(RunFolder(tmp_path / "run")))))
     assert before.keys() <= after.keys()
     assert {key: after[key] for key in before} == pytest.approx(before)

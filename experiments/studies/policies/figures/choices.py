@@ -32,7 +32,7 @@ def choices_by_rate(data: PlotData) -> Figure | None:
     if data.uplink is None or isinstance(data.uplink, ConstantRate):
         return None
     compared = data.summary.comparison
-    shown = (compared.learned, compared.best_heuristic) if compared else data.policies[:2]
+    shown = (compared.policy, compared.reference) if compared else data.policies[:2]
     groups = {name: [record for record in data.records if record.policy == name and record.decision is not None] for name in shown}
     names = _names(_choice(record) for records in groups.values() for record in records)
     if any(len(records) < NUM_RATES for records in groups.values()):

@@ -1,4 +1,4 @@
-"""The cost of the policies by term, and the difference between the learned policy and the others."""
+"""The cost of the policies by term, what the reference saves, and the cost by load."""
 
 from __future__ import annotations
 
@@ -38,38 +38,40 @@ def cost_by_policy(data: PlotData) -> Figure:
         beside = (max(high, policy.cost_mean, start[place]), place)
         axes.annotate(f"{policy.cost_mean:.2f}", beside, (3, 0), textcoords="offset points", va="center", fontsize=7)
     _name_rows(axes, names, data)
-    axes.set_xlabel("mean cost per request, with 95 % interval")
+    axes.set_xlabel(f"{data.summary.system} cost per request, 95 % interval")
     axes.margins(x=0.12)
     legend_below(figure, *axes.get_legend_handles_labels())
     return figure
 
 
-def cost_differences(data: PlotData) -> Figure | None:
-    """The learned policy's cost minus each other policy's on the same requests, in percent of the other's."""
-    found = {name: policy.of_learned for name in data.policies if (policy := data.summary.policies[name]).of_learned is not None}
-    shown = {name: difference.relative for name, difference in found.items() if difference.relative is not None}
+def savings(data: PlotData) -> Figure | None:
+    """The share of each other policy's cost that the reference saves on the same requests."""
+    policies = data.summary.policies.items()
+    shown = {name: saving for name, policy in policies if policy.difference and (saving := policy.difference.saving)}
     if not shown:
         return None
     figure = Figure(figsize=(COLUMN_INCHES, 0.65 + 0.2 * len(shown)))
     axes = figure.subplots()
-    for place, (name, difference) in enumerate(shown.items()):
-        low, high = np.clip((100 * difference.low, 100 * difference.high), -100, 100 * WIDEST)
-        _interval(axes, 100 * difference.mean, (low, high), place, colour(data, name))
+    for place, saving in enumerate(shown.values()):
+        low, high = np.clip((100 * saving.low, 100 * saving.high), -100 * WIDEST, 100)
+        _interval(axes, 100 * saving.mean, (low, high), place, palette.INK)
+        axes.annotate(f"{100 * saving.mean:.1f}", (high, place), (4, 0), textcoords="offset points", va="center", fontsize=7)
     axes.axvline(0, color=palette.SOFT, linewidth=1)
+    axes.margins(x=0.14)
     _name_rows(axes, tuple(shown), data)
-    axes.set_xlabel(f"cost of {data.summary.learned} minus cost of this policy, %")
+    axes.set_xlabel("cost saved, %, with 95 % interval")
     return figure
 
 
 def cost_by_load(data: PlotData) -> Figure | None:
     """The learned policy and the best heuristic at light, medium and heavy load, and their paired difference."""
-    rows, comparison = data.summary.by_load, data.summary.comparison
-    if not rows or comparison is None:
+    comparison = data.summary.comparison
+    if comparison is None or not (rows := comparison.by_load):
         return None
     figure = Figure(figsize=(COLUMN_INCHES, 3.0))
     above, below = figure.subplots(2, 1, sharex=True, height_ratios=[1.5, 1])
     places = np.arange(len(rows))
-    pairs = ((comparison.learned, [row.learned_cost for row in rows]), (comparison.best_heuristic, [row.heuristic_cost for row in rows]))
+    pairs = ((comparison.policy, [row.cost for row in rows]), (comparison.reference, [row.reference_cost for row in rows]))
     for shift, (name, costs) in zip((-0.19, 0.19), pairs, strict=True):
         above.bar(places + shift, costs, 0.36, color=colour(data, name), label=name)
     above.set_ylabel("mean cost\nper request")

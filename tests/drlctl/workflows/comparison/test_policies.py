@@ -95,12 +95,9 @@ def test_a_transfer_takes_its_bytes_over_the_rate() -> None:
 
 
 def test_the_reference_of_the_differences() -> None:
-    """It is the chosen policy, else none beside a learned one, else the first --policy, else greedy."""
-    assert reference_policy(("edgent", "greedy"), None, ALONE, learned=False) == "edgent"
-    assert reference_policy((), None, ALONE, learned=False) == "greedy"
-    assert reference_policy((), None, BESIDE, learned=False) == default_names(BESIDE)[0]
-    assert reference_policy(("edgent",), None, ALONE, learned=True) is None
-    assert reference_policy(("edgent",), "edgent", ALONE, learned=True) == "edgent"
-    assert reference_policy(("edgent",), "learned", ALONE, learned=True) is None
+    """It is the chosen policy, else the first preferred one that takes part, else the first."""
+    assert reference_policy(("edgent", "learned"), "edgent", ("learned",)) == "edgent"
+    assert reference_policy(("edgent", "greedy"), None, ("learned", "greedy")) == "greedy"
+    assert reference_policy(("edgent", "dads"), None, ("learned", "greedy")) == "edgent"
     with pytest.raises(InvalidInput, match="unknown reference 'gredy'"):
-        reference_policy((), "gredy", ALONE, learned=False)
+        reference_policy(("greedy",), "gredy", ())

@@ -8,13 +8,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import save_bundle
+from drlctl.agents.policy import NoDecision
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.make import resolve
-from drlctl.experiments.studies.policies.simulated import SimulatedSummary
+from drlctl.envs.observation_batch import RawState
+from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.progress import Progress, silent
 from drlctl.workflows.comparison import simulation
@@ -36,7 +40,7 @@ def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> Non
     few = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20))
 
     def trainings(bundles: list[Path]) -> dict[str, int]:
-        summary = evaluate_simulated(few, profile, bundles=bundles, names=["greedy"], reference=None, num_episodes=4, progress=silent)
+        _, summary = evaluate_simulated(few, profile, bundles=bundles, names=["greedy"], num_episodes=4, root=tmp_path, progress=silent)
         assert summary.reference == "greedy"
         return {name: policy.trainings for name, policy in summary.policies.items()}
 
@@ -44,40 +48,76 @@ def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> Non
     assert trainings(paths) == {"greedy": 1, str(paths[0]): 2, str(paths[2]): 1}
 
 
-def test_parts_on_a_cluster_give_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Episodes that are simulated in several parts give the same table as all at once."""
+@pytest.mark.parametrize("needs_fallback", [False, True])
+def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Episodes that are simulated in several parts give the same table as all at once, also if one part needs the other simulator."""
     scenario, profile = resolve("congested", None)
     few = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20))
+    choose = Static.choose
 
-    def evaluate(ray: str) -> SimulatedSummary:
-        return evaluate_simulated(
-            few, profile, bundles=[], names=["greedy", "edge-only"], reference=None, num_episodes=5, ray=ray, progress=silent
+    def choose_for_pairs(self: Static, raw: RawState) -> np.ndarray:
+        if needs_fallback and len(raw) != 2:
+            raise NoDecision("only the full parts have two episodes")
+        return choose(self, raw)
+
+    def evaluate(ray: str) -> dict[str, PolicySummary]:
+        _, summary = evaluate_simulated(
+            few, profile, names=["greedy", "edge-only"], num_episodes=5, root=tmp_path, ray=ray, progress=silent
         )
+        assert summary.simulator == ("event-driven" if needs_fallback else "vectorised")
+        return {name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None) for name, one in summary.policies.items()}
 
     def in_turn(function: Function[object], parts: list[Part], *, ray: str, progress: Progress) -> Iterator[tuple[Part, object]]:
         return ((pickle.loads(pickle.dumps(part)), function(part, progress)) for part in reversed(parts))
 
+    monkeypatch.setattr(Static, "choose", choose_for_pairs)
     monkeypatch.setattr(simulation, "EPISODES_PER_PART", 2)
     whole = evaluate("")
     monkeypatch.setattr(simulation, "spread", in_turn)
     assert evaluate("auto") == whole
 
 
-def test_differences_to_the_clairvoyant_are_regrets() -> None:
+def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
     """As the reference the bound takes part, and the rule clearly costs more on the same episodes."""
     scenario, profile = resolve("congested", None)
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
-    summary = evaluate_simulated(few, profile, bundles=[], names=["queue-price"], reference="clairvoyant", num_episodes=96, progress=silent)
+    _, summary = evaluate_simulated(
+        few, profile, names=["queue-price"], reference="clairvoyant", num_episodes=96, root=tmp_path, progress=silent
+    )
     regret = summary.policies["queue-price"].difference
     assert regret is not None
     assert regret.verdict == "dearer"
 
 
-def test_an_unknown_reference_is_refused() -> None:
+def test_an_unknown_reference_is_refused(tmp_path: Path) -> None:
     """The error names those that take part."""
     with pytest.raises(InvalidInput, match="greedy"):
-        evaluate_simulated(*resolve("congested", None), bundles=[], names=["greedy"], reference="best", num_episodes=2, progress=silent)
+        evaluate_simulated(*resolve("congested", None), names=["greedy"], reference="best", num_episodes=2, root=tmp_path, progress=silent)
+    assert not any(tmp_path.iterdir())
+
+
+OWN_GREEDY = """
+from drlctl.agents.heuristics.greedy import greedy
+
+class Own:
+    def __init__(self, decisions, catalogue):
+        self.decide = greedy(decisions, catalogue).decide
+"""
+
+
+def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path) -> None:
+    """The output names the simulator, and `drlctl report` reads the run."""
+    (tmp_path / "own.py").write_text(OWN_GREEDY)
+    policies = ("--policy", "greedy", "--policy", "own.py:Own")
+    done = run_here("evaluate", "--simulated", *policies, "--episodes", "3", "--requests", "30", "--name", "own", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "all policies in the event-driven simulator" in done.stdout
+    assert run_here("report", "runs/own", "--no-html", cwd=tmp_path).stdout == done.stdout
+    summary = json.loads(run_here("report", "runs/own", "--no-html", "--json", cwd=tmp_path).stdout)
+    nothing = {"mean": 0.0, "low": 0.0, "high": 0.0}
+    assert summary["policies"]["own.py:Own"]["difference"] == {"absolute": nothing, "relative": nothing}
+    assert not list(tmp_path.glob("runs/own/*.jsonl"))
 
 
 def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: Path) -> None:
@@ -89,6 +129,7 @@ def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: 
     assert [summary["scenario"] for summary in summaries] == ["congested", "calm"]
     fast = {*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}
     assert all(summary["policies"].keys() == fast for summary in summaries)
-    files = {path.name for path in (tmp_path / "runs" / "many").iterdir()}
-    assert files == {"congested.csv", "congested.tex", "calm.csv", "calm.tex", "scenarios.tex"}
+    many = tmp_path / "runs" / "many"
+    assert {path.name for path in many.iterdir()} == {"scenarios.tex", *(summary["run"] for summary in summaries)}
+    assert sorted(path.name for path in many.glob("*/tables/*")) == ["policies.csv", "policies.csv", "policies.tex", "policies.tex"]
     assert run_here(*arguments, cwd=tmp_path).returncode == 2

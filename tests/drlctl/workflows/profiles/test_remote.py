@@ -104,7 +104,7 @@ def test_profile_train_evaluate(site: Site, digits_model: Path, run_here: RunHer
         assert "fp32 x2 d0-e0" in run("profile", "my.toml", *(f"--address={one}" for one in reversed(site.addresses)))
         run("train", "my-real.toml")
         monkeypatch.setenv("DRLCTL_KEYS", str(site.keys / "client"))
-        monkeypatch.setattr("drlctl.workflows.comparison.evaluation.installed", lambda extra: False)  # figures take seconds
+        monkeypatch.setattr("drlctl.runtime.extras.installed", lambda extra: False)  # figures take seconds
         run("evaluate", "my-real.toml", "--bundle=runs/train/bundle", "--policy=cloud-only", "--name=it", "--address", site.addresses[0])
         assert other.infer("digits-cnn", picture, 30.0).reused != "no"
     hardware = load_bundle(tmp_path / "runs/train/bundle").manifest.provenance.hardware

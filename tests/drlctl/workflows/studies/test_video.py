@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.studies.reports import read_report
+from drlctl.experiments.studies.reports import write_report
 from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
 from drlctl.experiments.studies.video.policy import Reprofiling
 from drlctl.experiments.studies.video.report import VideoRun
@@ -31,7 +31,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Iterator[VideoRun]:
         policy = Reprofiling(target=0.8, cost="bytes", window=6, calibration=2)
         root = tmp_path_factory.mktemp("runs")
         run = run_video(folder, Scenario(name="plain"), policy, knobs=KNOBS, root=root, progress=lambda text, share: shares.append(share))
-        yield read_report(run)[0]
+        yield write_report(run, html=False)[0]
     assert shares == sorted(shares)
 
 

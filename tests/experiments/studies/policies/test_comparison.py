@@ -12,7 +12,6 @@ from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import RemotePolicy
 from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
-from drlctl.experiments.studies.policies.conclusions import conclude
 from drlctl.runtime.errors import InvalidInput
 from tests.experiments.worlds import (
     EXIT_ENDS,
@@ -71,16 +70,13 @@ def test_the_summary_can_be_computed_again(tmp_path: Path) -> None:
 
 
 def test_an_earlier_versions_summary_is_computed_again(tmp_path: Path) -> None:
-    """An older summary is computed again if it lists failed episodes, and the summary of a training job is refused."""
+    """An older summary is computed again if it lists failed episodes."""
     folder = make_run(tmp_path)
     summary = compare(make_matchup(make_system=lambda: Breaking(SCENARIO, lambda seed: seed == 2), policies=toy_policies()), folder)
     folder.summary.write_bytes(msgspec.json.encode({"schema": 1, "failures": summary.failures}))
     assert summarise_run(folder) == summary
     folder.summary.write_bytes(b'{"schema": 1, "fail')
     with pytest.raises(InvalidInput, match="does not list failed episodes"):
-        summarise_run(folder)
-    (folder.path / "jobs.json").write_bytes(b"[]")
-    with pytest.raises(InvalidInput, match="is a run of `drlctl fit`"):
         summarise_run(folder)
 
 
@@ -90,14 +86,6 @@ def test_a_broken_simulator_does_not_lose_the_live_run(tmp_path: Path) -> None:
     assert {failure.seed for failure in summary.failures} == {1}
     assert all(failure.error.startswith("in the simulator: ") for failure in summary.failures)
     assert summary.policies["learned"].requests == 180
-
-
-def test_a_simulated_run_says_that_it_is_one(tmp_path: Path) -> None:
-    """A run without live nodes is marked as simulated."""
-    matchup = make_matchup(policies=toy_policies(), system_kind="simulated", make_simulator=None, sources=RecordSources())
-    summary = compare(matchup, make_run(tmp_path))
-    assert summary.system == "simulated"
-    assert conclude(summary).caveats[0].startswith("SIMULATED")
 
 
 def test_a_run_without_a_simulator(tmp_path: Path) -> None:

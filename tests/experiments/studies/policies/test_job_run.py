@@ -14,16 +14,16 @@ from drlctl.envs.job_config import adaptive_tau, fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.scenario import EvaluationConfig, Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
 from drlctl.experiments.studies.policies.comparison import Matchup, compare
-from drlctl.experiments.studies.policies.job_summary import objectives
-from drlctl.experiments.studies.policies.job_table import job_rows, job_table
+from drlctl.experiments.studies.policies.report import policies_report
 from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.experiments.studies.policies.table import print_summary
+from drlctl.experiments.studies.policies.tables import job_grid
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.jobs import with_job
@@ -37,7 +37,7 @@ OWN, FAST, ADAPTIVE = "greedy", "greedy, tau 1", "greedy, adaptive tau"
 
 def problem() -> tuple[Scenario, Profile]:
     """The congested scenario with a training job."""
-    evaluation = EvaluationConfig(seeds=SEEDS, num_requests=NUM_REQUESTS)
+    evaluation = EvaluationConfig(seeds=SEEDS, num_requests=NUM_REQUESTS, max_repeats=0, keep_awake=False)
     shipped = msgspec.structs.replace(make_scenario(), evaluation=evaluation, objective=Objective(loss_drop=WORTH))
     return with_job(for_evaluation(shipped), make_profile(shipped), BESIDE)
 
@@ -56,7 +56,6 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
         scenario=scenario,
         policies=policies,
         make_system=lambda: EventSystem(scenario, profile, split="test"),
-        system_kind="simulated",
         sources=RecordSources(num_examples=NUM_EXAMPLES, replayer=EventSystem(scenario, profile, split="test")),
     )
     folder = create_run(tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned=OWN)
@@ -90,23 +89,21 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
     assert fast.rounds_mean > own.rounds_mean
 
 
-def test_gains_are_paired_by_seed(results: tuple[Summary, list[Record]]) -> None:
-    """The learned policy's gain is the mean of paired differences by seed."""
-    summary, records = results
-    by_name = {name: objectives([record for record in records if record.policy == name]) for name in summary.policies}
-    other = summary.policies[FAST].job
-    assert other is not None
-    assert other.learned_gains_mean == pytest.approx(sum(by_name[OWN][seed] - by_name[FAST][seed] for seed in SEEDS) / len(SEEDS))
-    assert other.learned_gains is not None
-    assert summary.policies[OWN].job is not None
-    assert summary.policies[OWN].job.learned_gains_mean is None
-    rows = job_rows(summary)
-    assert {row[0] for row in rows} == {OWN, FAST, ADAPTIVE}
-    assert [float(row[1]) for row in rows] == sorted((float(row[1]) for row in rows), reverse=True)
+def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
+    """The best objective is first.  The difference in cost is that of the objectives, spread over the requests."""
+    summary, _ = results
+    own, fast = summary.policies[OWN], summary.policies[FAST]
+    assert own.job is not None
+    assert fast.job is not None
+    assert fast.difference is not None
+    assert fast.difference.absolute.mean * NUM_REQUESTS == pytest.approx(own.job.objective_mean - fast.job.objective_mean)
+    grid = job_grid(summary)
+    assert grid is not None
+    assert set(grid.column(0)) == {OWN, FAST, ADAPTIVE}
+    assert grid.column(1) == sorted(grid.column(1), key=float, reverse=True)
     text = io.StringIO()
-    print_summary(summary, text)
-    assert "beside the requests, simulated" in text.getvalue()
-    assert "adaptive tau" in job_table(summary)
+    print_report(policies_report(summary, Objective()), text, wide=True)
+    assert "local steps per round" in text.getvalue()
 
 
 def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> None:

@@ -21,7 +21,7 @@ def test_thirds_by_recent_arrivals() -> None:
     assert rows[0].arrivals_low_per_s == 0
     assert rows[-1].arrivals_high_per_s == 29
     assert (rows[0].difference.verdict, rows[-1].difference.verdict) == ("dearer", "cheaper")
-    assert (rows[-1].learned_cost, rows[-1].heuristic_cost) == pytest.approx((0.2, 1.0))
+    assert (rows[-1].cost, rows[-1].reference_cost) == pytest.approx((0.2, 1.0))
 
 
 def test_constant_load_has_no_rows() -> None:

@@ -13,16 +13,19 @@ import pytest
 from PIL import Image
 
 from drlctl.envs.objective import TERMS, Objective
-from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH
+from drlctl.experiments.output.page import as_html
+from drlctl.experiments.output.report import Plot
+from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, write_figure
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.cost_terms import cost_definition
-from drlctl.experiments.studies.policies.figures import PLOTS, PlotData, write_figure
+from drlctl.experiments.studies.policies.figures import live_plots, summary_plots
 from drlctl.experiments.studies.policies.figures.cost import cost_by_policy
-from drlctl.experiments.studies.policies.figures.data import colour, dash
-from drlctl.experiments.studies.policies.report import render_report, write_report
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
+from drlctl.experiments.studies.policies.report import policies_report
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
+from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import save_profile
@@ -50,6 +53,11 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     save_profile(with_files(make_profile()), folder.profile)
     write_report(folder)
     return folder
+
+
+def all_plots(data: PlotData) -> list[Plot]:
+    """The figures of a live run."""
+    return [*summary_plots(data), *live_plots(data)]
 
 
 class Page(HTMLParser):
@@ -89,7 +97,7 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
 
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
     """PNG, PDF and SVG, one column wide, with embedded fonts; the PNG is in the page."""
-    names = {plot.name for plot in PLOTS}
+    names = {plot.name for plot in all_plots(PlotData(summary=load_summary(reported.summary), records=()))}
     assert {path.name for path in reported.plots.iterdir()} == {f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")}
     for name in names:
         with Image.open(reported.plots / f"{name}.png") as image:
@@ -151,21 +159,21 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
     data = PlotData(summary=summary, records=records)
-    text = render_report(summary, Objective(), data, {})
+    text = as_html(policies_report(summary, Objective(), records), {})
     page = Page(text)
     assert "script" not in page.tags
     assert "i" not in page.tags
     assert "<script>" not in text
     assert "<img src=x" not in text
-    for plot in PLOTS:
-        write_figure(tmp_path / plot.name, lambda plot=plot: plot.figure(data))  # a `$` in a name is no mathematics: it must not raise
+    for plot in all_plots(data):
+        write_figure(tmp_path / plot.name, plot.draw)  # a `$` in a name is no mathematics: it must not raise
 
 
 def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
     """Nothing answered, nobody decided, one policy, no replay: fewer pictures, no crash."""
     records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
     data = PlotData(summary=summary_of(records, learned=None), records=records)
-    drawn = {plot.name for plot in PLOTS if write_figure(tmp_path / plot.name, lambda plot=plot: plot.figure(data))}
+    drawn = {plot.name for plot in all_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}
     assert drawn == {"cost", "latency"}
 
 
@@ -185,7 +193,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
     program = (
         "import sys; sys.modules['matplotlib'] = None\n"
         "from drlctl.runtime.errors import MissingExtra\n"
-        "try:\n    import drlctl.experiments.studies.policies.report\n"
+        "try:\n    import drlctl.experiments.studies.policies.figures\n"
         "except MissingExtra as exc:\n    print(exc)\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
@@ -195,14 +203,14 @@ def test_without_matplotlib_the_extra_is_named() -> None:
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (
-        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.table, drlctl.agents.training.folder\n"
+        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.report\n"
         "print({'matplotlib', 'torch', 'stable_baselines3'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
     assert done.stdout.strip() == "set()"
 
 
-def test_a_run_without_summary_is_refused(tmp_path: Path) -> None:
+def test_a_run_without_results_is_refused(tmp_path: Path) -> None:
     """The error names the file."""
-    with pytest.raises(InvalidInput, match=r"summary\.json"):
+    with pytest.raises(InvalidInput, match=r"records\.jsonl"):
         write_report(make_run(tmp_path))

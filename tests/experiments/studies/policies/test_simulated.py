@@ -9,15 +9,23 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.policy import Policy
+from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Outcomes, simulate, summarise_simulated
-from drlctl.experiments.studies.policies.simulated_table import print_simulated
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.results.columns import Results, join_trainings
+from drlctl.experiments.studies.policies.conclusions import conclude
+from drlctl.experiments.studies.policies.report import policies_report
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, simulate
+from drlctl.experiments.studies.policies.summarise import summarise
+from drlctl.experiments.studies.policies.tables import scenarios_grid
+from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Overheads
+from tests.experiments.studies.policies.test_summarise import INFO
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + 3)
 
@@ -26,7 +34,8 @@ class OneByOne:
     """A policy without its method for batches."""
 
     def __init__(self, policy: Policy) -> None:
-        self.name, self._policy = policy.name, policy
+        self.name = policy.name
+        self._policy = policy
 
     def reset(self, seed: int) -> None:
         """Start an episode."""
@@ -49,29 +58,70 @@ def short() -> Pair:
 def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
     policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), catalogued(*short))
-    together, one_by_one = (simulate(*short, each, SEEDS, policy) for each in (policy, OneByOne(policy)))
-    assert (together.together, one_by_one.together) == (True, False)
-    assert together.cost == pytest.approx(one_by_one.cost, abs=1e-6)
-    for quantity, values in together.quantities.items():
-        assert values == pytest.approx(one_by_one.quantities[quantity], abs=1e-6), quantity
+    together, one_by_one = (simulate(*short, {name: [each]}, SEEDS, policy) for each in (policy, OneByOne(policy)))
+    assert (together.simulator, one_by_one.simulator) == ("vectorised", "event-driven")
+    for column, values in together.results[name].columns.items():
+        assert values == pytest.approx(one_by_one.results[name].columns[column], abs=1e-6), column
 
 
-def outcomes(costs: np.ndarray) -> Outcomes:
-    """Outcomes of one request per episode with these costs."""
-    found = Outcomes(len(costs), 1, together=True)
-    found.cost[:, 0] = costs
-    return found
+class Undecided(Greedy):
+    """Has no decision for any request."""
+
+    def choose(self, raw: RawState) -> np.ndarray:
+        raise NoDecision("out of my depth")
+
+
+class Observing(Greedy):
+    """Decides many requests at once, and needs their outcomes."""
+
+    num_outcomes = 0
+
+    def observe(self, outcome: Outcome) -> None:
+        self.num_outcomes += 1
+
+
+def test_all_policies_run_in_the_same_simulator() -> None:
+    """Copies of greedy that the vectorised simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
+    scenario, profile = resolve("congested", None)
+    scenario = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=30))
+    catalogue = catalogued(scenario, profile)
+    greedy = Greedy(catalogue)
+    observing = Observing(catalogue)
+    alone = simulate(scenario, profile, {"greedy": [greedy]}, SEEDS, greedy)
+    for copy in (OneByOne(greedy), Undecided(catalogue), observing):
+        simulator, results = simulate(scenario, profile, {"greedy": [greedy], "copy": [copy]}, SEEDS, greedy)
+        assert simulator == "event-driven"
+        assert np.array_equal(results["copy"].columns["cost"], results["greedy"].columns["cost"])
+        assert results["greedy"].mean("cost") != alone.results["greedy"].mean("cost")
+    assert observing.num_outcomes == 30 * len(SEEDS)
+
+
+def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if the vectorised one runs the episodes in several groups."""
+    monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)
+    scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
+    bound = Clairvoyant(scenario, short.profile, catalogued(*short).decisions, SEEDS)
+    fast, slow = (simulate(*short, {"bound": [bound]}, SEEDS, bound, event_driven=flag) for flag in (False, True))
+    assert (fast.simulator, slow.simulator) == ("vectorised", "event-driven")
+    assert fast.results["bound"].columns["cost"] == pytest.approx(slow.results["bound"].columns["cost"], abs=1e-6)
+
+
+def trained(*costs: np.ndarray) -> Results:
+    """Results of one request per episode, with these costs for each training."""
+    names = ("cost", "latency_s", "miss", "arrival_s")
+    return join_trainings([Results(seeds=tuple(range(len(each))), columns=dict.fromkeys(names, each[None, :, None])) for each in costs])
 
 
 def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     """The interval of a policy that was trained several times includes the differences between its trainings."""
     costs = np.random.default_rng(0).gamma(4, 0.25, size=100)
-    found = {
-        "greedy": [outcomes(costs)],
-        "steady": [outcomes(0.8 * costs), outcomes(0.8 * costs), outcomes(0.8 * costs)],
-        "lucky": [outcomes(0.5 * costs), outcomes(0.8 * costs), outcomes(1.1 * costs)],
+    results = {
+        "greedy": trained(costs),
+        "steady": trained(0.8 * costs, 0.8 * costs, 0.8 * costs),
+        "lucky": trained(0.5 * costs, 0.8 * costs, 1.1 * costs),
     }
-    summary = summarise_simulated(short.scenario, range(100), found, "greedy")
+    info = msgspec.structs.replace(INFO, seeds=tuple(range(100)), reference="greedy")
+    summary = summarise(info, short.scenario, results, simulator="vectorised")
     steady, lucky, greedy = (summary.policies[name].difference for name in ("steady", "lucky", "greedy"))
     assert greedy is None
     assert steady is not None
@@ -80,7 +130,8 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     assert (steady.relative.low, steady.relative.high) == pytest.approx((-0.2, -0.2))
     assert (steady.verdict, lucky.verdict) == ("cheaper", "unclear")
     assert summary.policies["lucky"].trainings == 3
+    assert conclude(summary).caveats[0].startswith("SIMULATED")
     stream = io.StringIO()
-    print_simulated([summary, summary], stream, wide=True)
-    assert "100 SIMULATED episodes" in stream.getvalue()
-    assert "-20.0% (-20.0% to -20.0%)" in stream.getvalue()
+    print_report(policies_report(summary, short.scenario.objective), stream, wide=True)
+    assert "100 episodes of 60 requests, SIMULATED, all policies in the vectorised simulator" in stream.getvalue()
+    assert "-20.0% (-20.0% to -20.0%)" in scenarios_grid([summary, summary]).column(2)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.envs.system import JobReport
+from drlctl.experiments.results.columns import by_arm
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.running.evaluate import EpisodeFailure
@@ -37,9 +38,13 @@ def three_seeds(policy: str, costs: list[float], **changes: object) -> list[Reco
     ]
 
 
-def summary_of(*groups: list[Record], learned: str | None = "learned", failures: tuple[EpisodeFailure, ...] = ()) -> Summary:
+def summary_of(
+    *groups: list[Record], learned: str | None = "learned", reference: str | None = None, failures: tuple[EpisodeFailure, ...] = ()
+) -> Summary:
     """The summary of these records."""
-    return summarise(INFO, toy_scenario(), [record for group in groups for record in group], learned=learned, failures=failures)
+    records = [record for group in groups for record in group]
+    info = msgspec.structs.replace(INFO, learned=learned, reference=reference)
+    return summarise(info, toy_scenario(), by_arm(records), records=records, failures=failures)
 
 
 NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
@@ -108,14 +113,14 @@ def test_a_win_is_paired_and_signed() -> None:
     summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), three_seeds("random", [9.0] * 40))
     comparison = summary.comparison
     assert comparison is not None
-    assert comparison.best_heuristic == "greedy"
+    assert comparison.reference == "greedy"
     absolute, relative = comparison.difference.absolute, comparison.difference.relative
     assert relative is not None
     assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
     assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
     assert list(summary.policies) == ["learned", "greedy", "random"]
     assert conclude(summary).headline.startswith("learned beats the best heuristic, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
-    assert conclude(summary).wins[0].startswith("cheaper than greedy, random (")
+    assert conclude(summary).differences == ("more expensive than learned: greedy; random",)
 
 
 def test_a_loss_is_called_one() -> None:
@@ -123,8 +128,8 @@ def test_a_loss_is_called_one() -> None:
     conclusions = conclude(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
     assert "does not beat the best heuristic, greedy" in conclusions.headline
     assert "cost +19.0%" in conclusions.headline
-    assert any("not cheaper than greedy in 3 of 3 seeds" in line for line in conclusions.losses)
-    assert any(line.startswith("more expensive than greedy") for line in conclusions.losses)
+    assert any("not cheaper than greedy in 3 of 3 episodes" in line for line in conclusions.losses)
+    assert conclusions.differences == ("cheaper than learned: greedy",)
 
 
 def test_noise_is_not_called_a_win() -> None:
@@ -141,15 +146,16 @@ def test_noise_is_not_called_a_win() -> None:
 def test_one_episode_of_a_job_decides_nothing() -> None:
     """A single episode with a training job has no interval and no conclusion."""
     job = JobReport(num_rounds=2, num_steps=10, initial_loss=2.0, final_loss=1.5)
-    learned_records, other_records = three_seeds("learned", DEARER, job=job), three_seeds("greedy", NOISE, job=job)
+    learned_records = three_seeds("learned", DEARER, job=job, cost_terms={"training": -0.1})
+    other_records = three_seeds("greedy", NOISE, job=job, cost_terms={"training": -0.1})
     first = [record for record in (*learned_records, *other_records) if record.seed == 1]
     summary = summary_of(first)
     assert summary.comparison is None
-    assert summary.policies["greedy"].of_learned is None
-    assert "one episode beside a training job is too little to compare learned" in conclude(summary).headline
+    assert summary.policies["greedy"].difference is None
+    assert "too few common episodes to compare learned" in conclude(summary).headline
     three = summary_of(learned_records, other_records)
     assert three.comparison is not None
-    assert three.by_load == ()
+    assert three.comparison.by_load == ()
 
 
 def test_the_headline_has_the_share_of_equal_decisions() -> None:
@@ -193,7 +199,7 @@ def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
     failure = EpisodeFailure(policy="edgent", seed=2, error="SystemFailure: died")
     summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,))
     assert summary.comparison is not None
-    assert summary.comparison.best_heuristic == "greedy"
+    assert summary.comparison.reference == "greedy"
     caveats = " / ".join(conclude(summary).caveats)
     assert "edgent, seed 2: SystemFailure: died" in caveats
     assert "episodes are missing" in caveats
@@ -226,7 +232,7 @@ def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     scenario, records = toy_scenario(), three_seeds("learned", NOISE)
     cold = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, distribute=True))
     for used, left_out in ((scenario, 0), (cold, 1)):
-        summary = summarise(INFO, used, records)
+        summary = summarise(INFO, used, by_arm(records))
         assert len(summary.not_modelled) == left_out
         assert sum("not modelled by the simulator: distribute" in line for line in conclude(summary).caveats) == left_out
 
@@ -237,7 +243,6 @@ def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
     summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned)
     assert summary.comparison is None
     assert summary.learned is None
-    assert summary.by_load == ()
     assert conclude(summary).headline.startswith("greedy is cheapest")
 
 
@@ -251,21 +256,33 @@ def test_without_common_requests_nothing_is_paired() -> None:
 def test_no_records_no_summary() -> None:
     """Without records, the error has the episodes' failures."""
     with pytest.raises(InvalidInput, match="SystemFailure: died"):
-        summarise(INFO, toy_scenario(), [], failures=[EpisodeFailure(policy="a", seed=1, error="SystemFailure: died")])
+        summarise(INFO, toy_scenario(), {}, failures=[EpisodeFailure(policy="a", seed=1, error="SystemFailure: died")])
 
 
-def test_heuristics_are_compared_with_the_reference() -> None:
-    """Without a learned policy, each difference is the row's cost minus the reference's, and the reference has none."""
-    records = [*three_seeds("greedy", NOISE), *three_seeds("edge-only", DEARER), *three_seeds("own:same", NOISE)]
-    summary = summarise(msgspec.structs.replace(INFO, reference="greedy"), toy_scenario(), records)
-    assert summary.policies["greedy"].to_reference is None
-    above = summary.policies["edge-only"].to_reference
-    assert above is not None
-    assert above.absolute.mean == pytest.approx(0.2)
-    lines = conclude(summary).differences
-    assert len(lines) == 2
-    assert any(line.startswith("edge-only is more expensive than greedy: cost +19.0% (95 % interval ") for line in lines)
-    assert any(line.startswith("own:same shows no clear difference to greedy") for line in lines)
+@pytest.mark.parametrize(("reference", "sign"), [("greedy", 1), (None, -1)])
+def test_a_difference_is_the_row_against_the_reference(reference: str | None, sign: int) -> None:
+    """That also holds if the reference is the learned policy, which is the default.  The reference has no difference."""
+    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("learned", DEARER), reference=reference)
+    assert summary.reference == (reference or "learned")
+    differences = {name: policy.difference for name, policy in summary.policies.items()}
+    assert differences.pop(summary.reference) is None
+    (row,) = differences.values()
+    assert row is not None
+    assert row.absolute.mean == pytest.approx(sign * 0.2)
+
+
+def test_policies_are_grouped_by_their_verdict() -> None:
+    """A policy that equals the reference shows no clear difference."""
+    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), three_seeds("own:same", NOISE), reference="greedy")
+    assert conclude(summary).differences == ("no clear difference to greedy: own:same", "more expensive than greedy: edge-only")
+
+
+def test_neither_the_bound_nor_a_fixed_tau_is_the_best_heuristic() -> None:
+    """Both may be cheaper than every heuristic."""
+    cheap = [three_seeds(name, NOISE) for name in ("learned", "clairvoyant", "learned, tau 5")]
+    comparison = summary_of(*cheap, three_seeds("greedy", DEARER)).comparison
+    assert comparison is not None
+    assert comparison.reference == "greedy"
 
 
 @pytest.mark.parametrize(("num_fallbacks", "is_reported"), [(0, False), (1, False), (2, True), (39, True)])

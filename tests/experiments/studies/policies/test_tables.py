@@ -13,6 +13,7 @@ from drlctl.experiments.output.tables import as_csv, as_latex
 from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
+from drlctl.experiments.studies.reports import write_report
 from tests.experiments.results.test_metrics import OLD_RUN
 
 
@@ -26,6 +27,7 @@ def test_a_run_has_flat_tables(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
     shutil.copytree(OLD_RUN, folder.path)
     summary, records = summarise_run(folder), read_records(folder.records)
+    write_report(folder, html=False)
     requests, lines = (read_csv(folder.tables / name) for name in ("requests.csv", "policies.csv"))
     policies = {row["policy"]: row for row in lines}
     assert [(row["policy"], float(row["cost"])) for row in requests] == [(record.policy, record.cost) for record in records]

@@ -1,0 +1,52 @@
+"""Tests of the demo's last screen."""
+
+from __future__ import annotations
+
+import io
+
+import msgspec
+import pytest
+
+from drlctl.experiments.output.report import Report, Section
+from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.results.columns import by_arm
+from drlctl.experiments.running.evaluate import EpisodeFailure
+from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.studies.policies.verdict import RIVALS, verdict_blocks
+from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
+
+
+def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = ()) -> list[str]:
+    """The lines of the verdict if the best rule costs so many times as much as the learned policy, and all others four times."""
+    learned = three_seeds("learned", NOISE, simulated_latency_s=0.12, simulated_status="ok")
+    rule = three_seeds("queue-price-tuned", [rule_factor * cost for cost in NOISE])
+    others = [three_seeds(name, [4 * cost for cost in NOISE]) for name in (*RIVALS, "neurosurgeon-extended", "random")]
+    gap = sim_to_live([*learned, *rule], by_arm(three_seeds("learned", [0.9 * cost for cost in NOISE]) + rule))
+    summary = msgspec.structs.replace(summary_of(learned, rule, *others), sim_to_live=gap)
+    stream = io.StringIO()
+    print_report(Report("", [Section("", verdict_blocks(summary, summary_of(learned, rule, failures=failures)))]), stream)
+    return stream.getvalue().splitlines()
+
+
+def test_it_fits_a_screen(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also with a disturbed live run there is room for the next command.  It has savings, the simulator's error and the emulation."""
+    monkeypatch.setenv("COLUMNS", "80")
+    lines = screen(1.25, (EpisodeFailure(policy="learned", seed=4, error="died"),))
+    assert len(lines) <= 21
+    assert max(map(len, lines)) <= 80
+    text = " ".join(" ".join(lines).split())
+    assert "device-only 4.200 0% 75.0% 75.0% to 75.0%" in text
+    assert "queue-price-tuned 1.312 0% 20.0% 20.0% to 20.0%" in text
+    assert "-10.0% to +0.0% off" in text
+    assert "latencies are 20.0% off: NOT confirmed" in text
+    assert "disturbed by failed episodes" in text
+    assert "EMULATED: device, uplink." in text
+
+
+@pytest.mark.parametrize(
+    ("rule_factor", "words"),
+    [(1.25, "cheaper than all 10 other"), (1.0, "no clear difference to queue-price-tuned"), (0.8, "queue-price-tuned is clearly cheaper")],
+)
+def test_it_claims_only_what_the_intervals_show(rule_factor: float, words: str) -> None:
+    """A tie and a loss are called so."""
+    assert any(words in line for line in screen(rule_factor))
