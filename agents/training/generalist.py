@@ -21,6 +21,7 @@ from gymnasium.wrappers.vector import TransformReward
 from safetensors.numpy import save_file
 from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
+from stable_baselines3.common.logger import Logger
 
 from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -152,6 +153,7 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed)
     fit_inputs(agent)
     scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
+    agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
     return agent
 

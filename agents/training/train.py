@@ -134,7 +134,7 @@ def train(
         folder.check_same(request)
     else:
         folder.begin(request)
-    logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else None
+    logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
     if not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
     if job is not None:
@@ -149,14 +149,13 @@ def train(
     )
 
 
-def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: RunFolder | None, logger: Logger | None) -> None:
+def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: RunFolder | None, logger: Logger) -> None:
     """Train the agent for the callback's phase, from the phase's checkpoint in the folder `resumed` if there is one."""
     phase = eval_callback.phase
     if resumed is not None and resumed.can_resume(phase.checkpoint):
         agent = type(agent).load(resumed.path / phase.checkpoint, env=agent.get_env(), device="cpu")
         eval_callback.resume(agent.num_timesteps)
-    if logger is not None:
-        agent.set_logger(logger)
+    agent.set_logger(logger)
     if agent.num_timesteps < phase.num_steps:
         agent.learn(phase.num_steps - agent.num_timesteps, callback=eval_callback, reset_num_timesteps=False)
 
