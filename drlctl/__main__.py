@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 
 
@@ -10,6 +12,7 @@ def main() -> None:
     for variable in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
         os.environ.setdefault(variable, "1")
     os.umask(0o077)  # files are for their owner
+    atexit.register(gc.freeze)  # collecting the objects of torch would delay the exit by a second
     from drlctl.cli import app
 
     app(prog_name="drlctl")

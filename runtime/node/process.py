@@ -598,6 +598,7 @@ def run_node(
         gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
         node.run()
+    gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second
     return 0
 
 

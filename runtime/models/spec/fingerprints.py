@@ -59,7 +59,7 @@ def hash_factory(target: str) -> str:
         root = path.parents[name.count(".") + (path.name == "__init__.py")]
         if not INSTALLED.isdisjoint(root.parts):
             return read_source(path.read_bytes()).sha256
-        return hash_sources(follow_imports([name], partial(_find_below, root)))
+        return hash_sources(follow_imports([name], partial(_find_below, root, name.partition(".")[0])))
     except (ImportError, OSError, ValueError, SyntaxError) as exc:
         raise InvalidModel(f"the code of {target!r} cannot be read: {type(exc).__name__}: {exc}; is its folder on PYTHONPATH?") from exc
 
@@ -147,8 +147,10 @@ def _imported_names(tree: ast.AST, package: str) -> tuple[str, ...]:
     return tuple(sorted(names))
 
 
-def _find_below(root: Path, name: str) -> Source | None:
+def _find_below(root: Path, own_package: str, name: str) -> Source | None:
     """Find a module below the folder `root`.  Its imports include its package, whose `__init__` Python runs first."""
+    if name.partition(".")[0] == "drlctl" != own_package:  # it counts as installed, also if `root` is a clone
+        return None
     place, parent = root.joinpath(*name.split(".")), name.rpartition(".")[0]
     for path, package in ((place / "__init__.py", name), (place.with_suffix(".py"), parent)):
         if name and path.is_file():

@@ -100,3 +100,14 @@ def test_code_that_a_factory_imports_counts(tmp_path: Path, monkeypatch: pytest.
         path.write_text("WIDTH = THING = 16\n")
         assert hash_factory("somebodys_networks.net:make") != before
         before = hash_factory("somebodys_networks.net:make")
+
+
+def test_drlctl_beside_a_factory_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A network in the folder of a clone stays the same when the clone is updated."""
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "drlctl").mkdir()
+    (tmp_path / "drlctl" / "__init__.py").write_text("VERSION = 1\n")
+    (tmp_path / "network_in_a_clone.py").write_text("import drlctl\n")
+    before = hash_factory("network_in_a_clone:make")
+    (tmp_path / "drlctl" / "__init__.py").write_text("VERSION = 2\n")
+    assert hash_factory("network_in_a_clone:make") == before
