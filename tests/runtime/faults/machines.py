@@ -145,7 +145,8 @@ class Worker:
                 times_s = (0.01,) * self._rng.randint(1, repeats)
                 return MeasuredRun(request_id=request_id, tier_s=times_s, host_s=times_s, at_s=at_s)
             case Inspect():
-                return self._inspector.inspect(instruction)
+                inspected = self._inspector.inspect(instruction)
+                return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock
             case Load(segment=segment):
                 return Loaded(segment=segment, at_s=at_s)
             case KeepFile(sha256=sha256):

@@ -2,33 +2,42 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
+from tests.runtime.faults.machines import TIMEOUT_S
 from tests.runtime.faults.network import CLOUD, EDGE, Network
 from tests.runtime.faults.seeds import seeds
 
-RATE_PER_S, LASTS_S, DEADLINE_S = 12.0, 3.0, 0.5
+RATE_PER_S = 12.0
+LASTS_S = 3.0
 
 
-def answers_with_kills(seed: int, victim: str) -> Counter[str]:
-    """The statuses of requests that the controller decides, while a node is killed and started again."""
+def failures_with_a_kill(seed: int, victim: str, deadline_s: float) -> list[tuple[float, float]]:
+    """Start and end of each failed request, in seconds after a node was killed.  The controller keeps choosing the dead tier."""
     network = Network(seed)
     clock, rng = network.clock, network.rng
     clock.run(clock.now_s + 0.3)
     start_s, num = clock.now_s, round(RATE_PER_S * LASTS_S)
     for request_id in range(num):
-        clock.at(start_s + rng.uniform(0, LASTS_S), network.submit, request_id, None, DEADLINE_S)
+        clock.at(start_s + rng.uniform(0, LASTS_S), network.submit, request_id, None, deadline_s)
     killed_s = start_s + rng.uniform(0.3, LASTS_S - 1.0)
     clock.at(killed_s, network.kill, victim)
     clock.at(killed_s + rng.uniform(0.1, 1.0), network.start, victim)
-    clock.run(start_s + LASTS_S + 1.0)
-    return Counter(network.outcomes[request_id][0][1].status for request_id in range(num))
+    clock.run(start_s + LASTS_S + deadline_s + 0.5)
+    ends = {request_id: network.outcomes[request_id][0] for request_id in range(num)}
+    failed = {request_id: end_s for request_id, (end_s, outcome) in ends.items() if outcome.status != "ok"}
+    return [(network.sent[request_id][0] - killed_s, end_s - killed_s) for request_id, end_s in failed.items()]
 
 
 @pytest.mark.parametrize("victim", [EDGE, CLOUD])
 def test_requests_survive_the_death_of_a_tier(victim: str) -> None:
-    """At least 99 % of the requests are answered in time, although the controller keeps choosing the dead tier."""
-    statuses = sum((answers_with_kills(seed, victim) for seed in seeds(40)), Counter[str]())
-    assert statuses["ok"] >= 0.99 * statuses.total(), statuses
+    """Every request is answered if its deadline leaves time to notice the death and to compute elsewhere."""
+    for seed in seeds(20):
+        assert failures_with_a_kill(seed, victim, TIMEOUT_S + 0.6) == [], seed
+
+
+@pytest.mark.parametrize("victim", [EDGE, CLOUD])
+def test_only_requests_under_way_miss_a_short_deadline(victim: str) -> None:
+    """They wait for the dead tier until its timeout.  Later requests avoid it at once."""
+    for seed in seeds(20):
+        assert all(start_s < 0 < end_s for start_s, end_s in failures_with_a_kill(seed, victim, TIMEOUT_S + 0.1)), seed

@@ -35,7 +35,9 @@ class Segmenter(Backbone):
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, H, W] -> [N, 5, H, W]"""
-        return nn.functional.interpolate(self.last(self.features(image)), scale_factor=4.0)
+        logits = self.last(self.features(image))
+        logits = logits - logits.mean((2, 3), keepdim=True)  # or one class would win everywhere
+        return nn.functional.interpolate(logits, scale_factor=4.0)
 
 
 class Detector(Backbone):

@@ -110,7 +110,7 @@ def test_a_client_of_another_version_is_refused() -> None:
 
 
 def test_a_decision_for_another_model_is_refused() -> None:
-    """Although the device has that model.  The fallback decides in place of a controller."""
+    """Although the device has that model, because the answer would get the wrong class names.  The fallback replaces a controller."""
     device = make_device(controller=True)
     device.models.add(replace(tiny_manifest(), model="second"))
     foreign = replace(decision((3, 3)), model="second")

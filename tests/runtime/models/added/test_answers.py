@@ -49,7 +49,8 @@ def test_answers_of_every_kind_have_a_quality(
     whole, quantised = (manifest.variants[name] for name in ("fp32", "int8"))
     assert whole.accuracy["test"] == (1.0,)
     assert whole.mean_score["test"] == pytest.approx((1.0,), abs=1e-5)
-    assert 0.6 < min(scores[0] for scores in quantised.mean_score.values()) < 1 or kind == "class"
+    if kind != "class":
+        assert all(0.6 < score < 1 for (score,) in quantised.mean_score.values()), quantised.mean_score
     assert load_sample_results(directory, "test", "int8").correct.mean() == quantised.accuracy["test"][0]
 
 

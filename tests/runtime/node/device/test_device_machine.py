@@ -439,15 +439,6 @@ def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> N
     assert device.counters["over_max_similarity"] == 3
 
 
-def test_a_decision_for_another_model_is_refused() -> None:
-    """Also if the input fits both models, because the answer would get the wrong class names."""
-    device = make_device()
-    device.models.add(msgspec.structs.replace(tiny_manifest(), model="other"))
-    outcome = outcome_of(device.handle(submit(1, 1.0, msgspec.structs.replace(decision((3, 3)), model="other"))))
-    assert outcome.status == "bad_input"
-    assert "got one for 'other'" in outcome.message
-
-
 def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
     """Offloading is no way around it."""
     tenancy = TenancyConfig(tenants=(TenantConfig(name="slow", rate_requests_per_s=0.1, burst_requests=1.0),))
