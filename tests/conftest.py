@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
+import re
 import signal
+import subprocess
 import sys
 import tempfile
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from pathlib import Path
 
 import pytest
@@ -18,13 +21,17 @@ from drlctl.runtime.models.build import ensure_model
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process compiles this project
 sys.dont_write_bytecode = False
-DATA_HOME = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
-os.environ["XDG_DATA_HOME"] = DATA_HOME.name  # so that tests neither see nor change the user's own models
+SCRATCH = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
+os.environ["XDG_DATA_HOME"] = SCRATCH.name  # so that tests neither see nor change the user's own models
+os.environ["SB3_LOGDIR"] = SCRATCH.name  # an agent without a logger would leave a temporary folder behind
 os.environ.pop("DRLCTL_MODELS", None)
 settings.register_profile("any host", deadline=None)
+settings.register_profile("quick", deadline=None, max_examples=10)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
 
 MAX_REPEATS = 2
+START_PROCESS = subprocess.Popen.__init__
+STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| serve .*--(exit-with-parent|verbose))")
 STEAL = pytest.StashKey[StealMeter]()
 
 
@@ -36,7 +43,7 @@ def pytest_configure() -> None:
 
 def pytest_unconfigure() -> None:
     """Remove the models that tests have added."""
-    DATA_HOME.cleanup()
+    SCRATCH.cleanup()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -47,6 +54,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 
@@ -83,6 +91,30 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Measure the steal time during each attempt at a live test."""
     if item.get_closest_marker("live"):
         item.stash[STEAL] = StealMeter()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test without the marker `live` if it, or one of its fixtures, starts a node or a controller."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not item.get_closest_marker("live"):
+            patch.setattr(subprocess.Popen, "__init__", _start_no_node)
+        return (yield)
+
+
+def _start_no_node(process: subprocess.Popen[bytes], args: Sequence[str], *others: object, **options: object) -> None:
+    if STARTS_A_NODE.search(" ".join(map(str, args))):
+        pytest.fail(f"this test starts a node or a controller, so it needs @pytest.mark.live or @pytest.mark.timed: {args}")
+    START_PROCESS(process, args, *others, **options)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _operators_are_parsed_once() -> None:
+    """torch's exporter parses the source of all its operators for every export, which takes longer than exporting a small network."""
+    if "torch" in sys.modules:
+        from onnxscript import TracedOnnxFunction
+
+        TracedOnnxFunction.function_ir = property(functools.cache(TracedOnnxFunction.function_ir.fget))
 
 
 @pytest.fixture(scope="session")

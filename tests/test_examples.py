@@ -70,6 +70,7 @@ def test_plot_run(tmp_path: Path) -> None:
     assert (run / "table.tex").exists()
 
 
+@pytest.mark.live
 def test_ask_system(tmp_path: Path, digits_model: Path) -> None:
     """Five answers of a running system."""
     state = tmp_path / "running.json"
@@ -79,7 +80,7 @@ def test_ask_system(tmp_path: Path, digits_model: Path) -> None:
     assert all("ms  decision fp32 x2 d7-e7" in line for line in lines)
 
 
-@pytest.mark.slow
+@pytest.mark.live
 def test_federated(tmp_path: Path) -> None:
     """Two clients, two rounds."""
     printed = run_example("federated", "--rounds", "2", "--clients", "2", "--out", str(tmp_path))

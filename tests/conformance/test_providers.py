@@ -124,6 +124,7 @@ def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndar
     assert name.partition(":")[0] in {*HERE, CPU}
 
 
+@pytest.mark.live
 def test_nodes_report_their_providers(provider: str, digits_model: Path, reference: Engine, images: np.ndarray) -> None:
     """An edge computes with the first provider that works, and its status says which one that is."""
     absent = next(name for name in PROVIDERS if name not in {*HERE, CPU})

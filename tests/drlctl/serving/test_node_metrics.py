@@ -125,6 +125,7 @@ def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     assert state(health) == (False, False)
 
 
+@pytest.mark.live
 def test_a_node_serves_its_pages(digits_model: Path) -> None:
     """From its start until it ends."""
     command = [sys.executable, "-m", "drlctl", "node", "--tier", "edge", "--http", "127.0.0.1:0"]

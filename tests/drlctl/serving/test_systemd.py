@@ -62,6 +62,7 @@ def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog
     assert caplog.text.count("cannot notify systemd") == 1
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("command", ["node", "serve"])
 def test_processes_notify_without_status_pages(command: str, systemd: socket.socket, bundle_path: Path, digits_model: Path) -> None:
     options = ["--tier", "edge"] if command == "node" else [str(bundle_path), "--http", ""]

@@ -103,6 +103,7 @@ def test_invalid_urls_are_refused(url: str) -> None:
         endpoint_of(url)
 
 
+@pytest.mark.live
 def test_a_device_sends_its_last_trace_before_it_ends(receiver: Receiver, digits_model: Path) -> None:
     url, spans = receiver
     command = [sys.executable, "-m", "drlctl", "node", "--tier", "device", "--traces", url]

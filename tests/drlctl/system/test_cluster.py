@@ -45,12 +45,14 @@ def check_keeps_pictures(address: str, model: Path) -> None:
     assert "max_similarity" in outcome.message
 
 
+@pytest.mark.live
 def test_a_device_that_is_started_by_hand_has_the_privacy_limit(digits_model: Path) -> None:
     """It takes the limit from its scenario."""
     with serving(node_config(PRIVATE, "device", preload=False)) as node:
         check_keeps_pictures(node.address, digits_model)
 
 
+@pytest.mark.live
 def test_the_device_of_a_published_system_has_the_privacy_limit(digits_model: Path, tmp_path: Path) -> None:
     """As in `drlctl up`."""
     with published_system(PRIVATE, tmp_path / "state.json", lambda *_: None) as system:

@@ -21,7 +21,7 @@ from drlctl.runtime.transport.sockets import Context
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import daemon
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.live
 
 LINK = LinkConfig(rate=ConstantRate(bytes_per_s=5e6), down_rate=ConstantRate(bytes_per_s=5e6), delay_s=0.005, jitter_s=0.002)
 SCENARIO = Scenario(

@@ -84,6 +84,7 @@ def wait_for(device: Session, edge: Node, state: str) -> None:
     wait_until(lambda: (edge.address, state) in [(one.address, one.state) for one in device.status().edges], f"the state {state!r}")
 
 
+@pytest.mark.live
 def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path) -> None:
     """The new edge has never heard of the model, nor the device of that edge. Then back, and to an edge without the device's trust."""
     model, images = site.part(digits_model, MODEL, "fp32"), load_examples(digits_model, "test").images[: PAGE_ENTRIES + 6]
@@ -119,6 +120,7 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
     wait_for(device, yard, UNTRUSTED)
 
 
+@pytest.mark.live
 def test_a_move_that_cannot_work_redirects_nobody(site: Site, digits_model: Path) -> None:
     site.allow("hall", "yard", "peer")
     hall, yard = site.start("hall", digits_model), site.start("yard", site.part(digits_model, MODEL, "int8"))
@@ -128,6 +130,7 @@ def test_a_move_that_cannot_work_redirects_nobody(site: Site, digits_model: Path
         assert site.connect(source).status().moved_to is None
 
 
+@pytest.mark.live
 def test_a_device_finds_the_edges_that_it_trusts(site: Site, digits_model: Path) -> None:
     """By multicast on the loopback interface. It starts with no address and no model."""
     pytest.importorskip("zeroconf", reason="needs the extra mdns")

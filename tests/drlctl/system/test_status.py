@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, NodeTelemetry, StatusReport
@@ -85,6 +86,7 @@ def test_recent_requests() -> None:
     assert recent(restarted, status_of({"device": one})) == restarted
 
 
+@pytest.mark.live
 def test_a_controller_answers_and_a_missing_process_is_named(bundle_path: Path) -> None:
     """Within one time limit for all of them."""
     with daemon(bundle_path) as running, Context() as context:

@@ -23,7 +23,7 @@ from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.profiler import measure_profile
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
-pytestmark = pytest.mark.slow  # it exports a network
+pytestmark = pytest.mark.live
 SEED = 5
 CODEC = "topk10"
 """It keeps a tenth of the values."""

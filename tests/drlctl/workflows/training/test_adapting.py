@@ -17,7 +17,6 @@ from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
 from drlctl.runtime.transport.frames import to_frames
-from drlctl.serving.controller import recorder
 from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
 from drlctl.system.status import status_of
 from drlctl.workflows.profiles.refit import mean_rate_per_s, refit
@@ -41,7 +40,7 @@ def record(folder: Path, number: int, **slowdowns: float) -> list[Recorded]:
 
 
 def test_the_recorder_joins_by_id_limits_its_files_and_survives_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "MAX_FILE_BYTES", 100_000)
+    monkeypatch.setattr("drlctl.serving.controller.recorder.MAX_FILE_BYTES", 100_000)
     record(tmp_path, 1)
     with (tmp_path / REQUESTS_NAME).open("ab") as file:
         file.write(b'\xff\n{"at_s": 1')
@@ -95,7 +94,7 @@ def test_a_learner_needs_the_scenario_of_the_bundle(tmp_path: Path) -> None:
         Learner(make_pair(), rule_bundle(scenario="other"), tmp_path, None)
 
 
-@pytest.mark.slow
+@pytest.mark.live
 def test_a_daemon_adapts_to_a_link_that_stays_slow(tmp_path: Path) -> None:
     """Drift, recorded requests, training, shadow, trial and swap, with a daemon that answers every question meanwhile."""
     bundle, folder = save_bundle(rule_bundle(), tmp_path / "bundle"), tmp_path / "learning"
