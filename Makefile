@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test soak providers lowest lock check bench docs clean install
+.PHONY: help demo test quick soak providers lowest lock check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -30,6 +30,10 @@ demo: $(STAMP)  ## the main job: build, measure, train, serve, play live against
 test: $(STAMP)  ## every test
 	@echo "== pytest $(ARGS)"
 	@$(BIN)/python -m pytest -n 2 $(ARGS)
+
+quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; under a minute
+	@echo "== pytest without slow and live tests $(ARGS)"
+	@DRLCTL_SEEDS=0.05 $(BIN)/python -m pytest -n 2 -m "not slow" --hypothesis-profile=quick --durations=20 --durations-min=1 $(ARGS)
 
 soak: $(STAMP)  ## messages and faults from SEEDS=20 times as many seeds as in the tests
 	@echo "== pytest tests/runtime/faults with $(SEEDS) times the seeds"

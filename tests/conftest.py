@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from drlctl.runtime.files import cache_dir
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
 
@@ -29,6 +30,8 @@ settings.register_profile("any host", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=10)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
 
+CACHE = cache_dir()
+"""Read now, because tests change the environment."""
 MAX_REPEATS = 2
 START_PROCESS = subprocess.Popen.__init__
 STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| serve .*--(exit-with-parent|verbose))")
@@ -58,12 +61,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """Build the model before the first test, because this takes a minute or more and tests have timeouts."""
-    if not session.config.option.collectonly and any("digits_model" in getattr(item, "fixturenames", ()) for item in session.items):
-        ensure_model("digits-cnn")
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add what follows from a test's markers.  Tests of one group run in one process, one after the other."""
     if item.get_closest_marker("timed"):
@@ -71,14 +68,29 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group("timed"))
     if item.get_closest_marker("live"):
         item.add_marker(pytest.mark.flaky(reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())))
+    if needs_model(item):
+        item.add_marker(pytest.mark.slow)
     if not item.get_closest_marker("xdist_group"):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the long groups first, so that all processes finish at about the same time."""
-    long = {group_of(item) for item in items if item.get_closest_marker("slow") or item.get_closest_marker("live")}
-    items.sort(key=lambda item: (group_of(item) != "timed", group_of(item) not in long))
+    """Start the long groups first, so that all processes finish at about the same time.
+
+    The process with the timed tests builds the model.  Meanwhile the others run the slow groups that do not need it.
+    """
+    with_model = {group_of(item) for item in items if needs_model(item)}
+    with_quick = {group_of(item) for item in items if not item.get_closest_marker("slow")}
+
+    def turn(item: pytest.Item) -> int:
+        group = group_of(item)
+        if group == "timed":
+            return 0
+        if group in with_model:
+            return 2
+        return 3 if group in with_quick else 1
+
+    items.sort(key=turn)
 
 
 def group_of(item: pytest.Item) -> str:
@@ -86,26 +98,34 @@ def group_of(item: pytest.Item) -> str:
     return next(item.iter_markers("xdist_group")).args[0]
 
 
+def needs_model(item: pytest.Item) -> bool:
+    """Whether a test needs the built `digits-cnn`.  Nodes serve it by default."""
+    return "digits_model" in getattr(item, "fixturenames", ()) or item.get_closest_marker("live") is not None
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Build the model before the test's timeout begins.  Fail a test that starts nodes without the marker `live`."""
+    if needs_model(item):
+        built_model()
+    with pytest.MonkeyPatch.context() as patch:
+        if not item.get_closest_marker("live"):
+            patch.setattr(subprocess.Popen, "__init__", start_no_node)
+        return (yield)
+
+
+def start_no_node(process: subprocess.Popen[bytes], args: Sequence[str], *others: object, **options: object) -> None:
+    """Start any process but a node or a controller."""
+    if STARTS_A_NODE.search(" ".join(map(str, args))):
+        pytest.fail(f"this test starts a node or a controller, so it needs @pytest.mark.live or @pytest.mark.timed: {args}")
+    START_PROCESS(process, args, *others, **options)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Measure the steal time during each attempt at a live test."""
     if item.get_closest_marker("live"):
         item.stash[STEAL] = StealMeter()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fail a test without the marker `live` if it, or one of its fixtures, starts a node or a controller."""
-    with pytest.MonkeyPatch.context() as patch:
-        if not item.get_closest_marker("live"):
-            patch.setattr(subprocess.Popen, "__init__", _start_no_node)
-        return (yield)
-
-
-def _start_no_node(process: subprocess.Popen[bytes], args: Sequence[str], *others: object, **options: object) -> None:
-    if STARTS_A_NODE.search(" ".join(map(str, args))):
-        pytest.fail(f"this test starts a node or a controller, so it needs @pytest.mark.live or @pytest.mark.timed: {args}")
-    START_PROCESS(process, args, *others, **options)
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -117,7 +137,13 @@ def _operators_are_parsed_once() -> None:
         TracedOnnxFunction.function_ir = property(functools.cache(TracedOnnxFunction.function_ir.fget))
 
 
+@functools.cache
+def built_model() -> Path:
+    """Directory of `digits-cnn` in the user's cache.  Building it takes about a minute."""
+    return ensure_model("digits-cnn", CACHE)
+
+
 @pytest.fixture(scope="session")
 def digits_model() -> Path:
     """Directory of the built `digits-cnn`."""
-    return ensure_model("digits-cnn")
+    return built_model()

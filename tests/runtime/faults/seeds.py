@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 
 
 def seeds(number: int) -> range:
     """The first seeds: `number`, or that many times $DRLCTL_SEEDS."""
-    return range(int(number * float(os.environ.get("DRLCTL_SEEDS", "1"))))
+    return range(math.ceil(number * float(os.environ.get("DRLCTL_SEEDS", "1"))))

@@ -21,8 +21,8 @@ from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.training.access import TrainingAccess, access_for
 
-NOT_FOR_JOBS = {"blocks", "cells"}
-"""Layers that networks share, and a network whose arguments name a file to read."""
+NOT_FOR_JOBS = {"blocks", "cells", "factories", "pixels", "state_dicts"}
+"""Layers and functions that networks share, and a network whose arguments name a file to read."""
 
 
 @pytest.mark.parametrize("name", sorted(NETWORKS))
