@@ -25,6 +25,7 @@ def unknown_options(command: str, text: str) -> set[str]:
     return set(re.findall(r"--[a-z-]+", text)) - {name for parameter in group.commands[command].params for name in parameter.opts}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["device", "edge", "cloud", "controller", "client"])
 def test_a_container_has_valid_options_and_only_its_own_keys(name: str) -> None:
     (line,) = SERVICES[name]["command"]

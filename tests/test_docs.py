@@ -54,6 +54,7 @@ def all_files() -> set[str]:
     return {path.relative_to(ROOT).as_posix() for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @pages()
 def test_files_and_links_exist(page: Path) -> None:
     """Every file, folder and link on a page exists; a file may be named by the end of its path."""
@@ -73,6 +74,7 @@ def test_benchmarks_exist(page: Path) -> None:
     assert set(BENCHMARK.findall(page.read_text(encoding="utf-8"))) <= names
 
 
+@pytest.mark.slow
 @pages()
 def test_commands_have_these_options(page: Path) -> None:
     """Every `drlctl ...` line of a code block names an existing command and its options."""
@@ -94,6 +96,7 @@ def test_decisions_are_written_as_the_command_accepts_them() -> None:
     assert [value for value in values if LABEL.fullmatch(value) is None] == []
 
 
+@pytest.mark.slow
 @pages()
 def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
     """Each `toml` block is a scenario or a part of one, a replay, or a description of tables."""

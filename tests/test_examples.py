@@ -13,6 +13,8 @@ import pytest
 from drlctl.envs.scenario import Scenario
 from drlctl.system.cluster import published_system
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 OLD_RUN = Path(__file__).parent / "experiments" / "old_run"
 TIMEOUT_S = 110

@@ -21,6 +21,8 @@ from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.node_metrics import NODE_METRICS, NodeMetrics
 from tests.runtime.protocol_helpers import make_device
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[1] / "docs"
 EXTERNAL = re.compile(r"""<(?:script|link|img)[^>]*(?:src|href)=["']?(?:https?:)?//""")
 """A resource of a page that a browser would load from another host."""
@@ -54,7 +56,6 @@ def test_the_grafana_board_asks_for_metrics_that_exist() -> None:
         assert set(re.findall(r"(\w+)!?=\"", query)) <= labels, query
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif("DRLCTL_TABLES" not in os.environ, reason="needs the papers' tables: set DRLCTL_TABLES to their folder")
 def test_outcomes_of_replays_are_current() -> None:
@@ -68,14 +69,12 @@ def test_every_scenario_key_has_a_meaning() -> None:
     assert [f"{found.path}.{key.name}" for found in scenario_tables().values() for key in keys_of(found) if not key.meaning] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("example", [section.example for section in SECTIONS if section.example])
 def test_examples_run(example: str) -> None:
     """Each runs in a process of its own, as a script of a user would."""
     subprocess.run([sys.executable, "-c", example], check=True, cwd=DOCS.parent)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("furo") is None, reason="needs Sphinx: `make docs` installs it")
 def test_the_site_builds_without_the_net(tmp_path: Path) -> None:
     """Without a warning, with every page in the navigation, and with nothing that a browser loads from another host."""

@@ -38,6 +38,7 @@ def test_an_unknown_aggregator_is_refused_by_name() -> None:
         find_aggregator("sum")
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(DELTAS, st.randoms(use_true_random=False))
 def test_the_order_of_arrival_never_matters(deltas: np.ndarray, random: object) -> None:
@@ -49,6 +50,7 @@ def test_the_order_of_arrival_never_matters(deltas: np.ndarray, random: object) 
         np.testing.assert_array_equal(aggregator.rule.combine(updates), aggregator.rule.combine(shuffled), err_msg=name)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(DELTAS, st.integers(2, 1000))
 def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> None:

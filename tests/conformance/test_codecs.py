@@ -78,6 +78,7 @@ def test_an_unknown_codec_is_refused_by_name() -> None:
 # ---------------------------------------------------------------- round trips
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_round_trip_keeps_shape_and_dtype(codec: Codec, shape: tuple[int, ...]) -> None:
     """Every codec keeps shape and dtype of any tensor, and encodes it in at most the estimated bytes."""
@@ -100,6 +101,7 @@ def test_any_finite_tensor_round_trips_within_the_estimate(tensor: np.ndarray) -
         assert len(encoded.frame) <= codec.bytes_estimate(spec_of(tensor)), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [dtype for dtype in DTYPES if dtype not in FLOATS])
 def test_other_types_are_exact_whatever_the_codec(codec: Codec, dtype: str) -> None:
     """Lossy codecs do not change integers, such as images and quantised activations, nor booleans and float64."""

@@ -66,6 +66,7 @@ def _needs(decision: Decision) -> tuple[bool, bool]:
     return p < end, q < end
 
 
+@pytest.mark.slow
 @given(observation=OBSERVATIONS)
 @settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_every_observation_gets_a_valid_decision(policy: Policy, observation: Observation) -> None:
@@ -74,6 +75,7 @@ def test_every_observation_gets_a_valid_decision(policy: Policy, observation: Ob
     everything.find(policy.decide(observation))
 
 
+@pytest.mark.slow
 @given(observation=OBSERVATIONS)
 @settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_unreachable_tiers_are_not_used(policy: Policy, observation: Observation) -> None:
@@ -86,6 +88,7 @@ def test_unreachable_tiers_are_not_used(policy: Policy, observation: Observation
     assert (edge.reachable and cloud.reachable) or not needs_cloud
 
 
+@pytest.mark.slow
 def test_decisions_depend_on_the_seed_and_the_observations_alone(policy: Policy) -> None:
     """The same seed and observations give the same decisions, also from another instance."""
     observations = record_observations(300)

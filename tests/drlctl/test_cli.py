@@ -24,6 +24,8 @@ from drlctl.runtime import errors
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, run_cli
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = (
     "demo", "doctor", "profile", "train", "adapt", "fit", "up", "node", "serve", "infer", "status", "move", "keys", "evaluate",
     "report", "study", "models",

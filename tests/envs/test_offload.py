@@ -73,6 +73,7 @@ def env(cost_model: CostModel) -> Iterator[OffloadEnv]:
     made.close()
 
 
+@pytest.mark.slow
 def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
     """An episode reports each outcome once, and its rewards sum to minus their costs."""
     env.reset(seed=3)
@@ -94,6 +95,7 @@ def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
     assert info["is_success"] == pytest.approx(np.mean([outcome.status == "ok" for outcome in outcomes]))
 
 
+@pytest.mark.slow
 def test_the_same_seed_is_the_same_episode(env: OffloadEnv) -> None:
     """The same seed repeats an episode, and a reset without a seed starts another."""
 
@@ -137,6 +139,7 @@ def test_masks_are_those_observed(env: OffloadEnv) -> None:
     assert (env.action_masks() == observation["mask"]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Your observation candidates has an unconventional shape")
 def test_both_libraries_accept_it(env: OffloadEnv) -> None:
     """The environment passes the checkers of Gymnasium and stable-baselines3."""
@@ -172,6 +175,7 @@ def output_of(code: str, cwd: Path | None = None) -> list[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=cwd).stdout.splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["import drlctl, gymnasium", "import gymnasium, drlctl"])
 def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     """`import drlctl` registers the environments in either import order, and loads neither Gymnasium, numpy nor torch."""
@@ -185,6 +189,7 @@ def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     assert drlctl.__version__ == importlib.metadata.version("drlctl").partition("+")[0]
 
 
+@pytest.mark.slow
 def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_path: Path) -> None:
     """drlctl works in a project that has its own packages `agents` and `envs`."""
     for name in ("agents", "envs", "experiments", "runtime"):
@@ -194,6 +199,7 @@ def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_p
     assert output_of(code, tmp_path) == ["own agents", "own envs"]
 
 
+@pytest.mark.slow
 def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) -> None:
     """The vectorised environment gives the same rewards and observations as single ones with the same seeds.
 
@@ -221,6 +227,7 @@ def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) ->
     assert infos["_final_obs"].all()
 
 
+@pytest.mark.slow
 def test_the_vectorised_environment_follows_gymnasium() -> None:
     """The vectorised environment has batched spaces, resets itself, and accepts a list of seeds or none."""
     env = gymnasium.make_vec(SIM_ID, num_envs=4, scenario=busy_scenario(), profile=make_profile(), pool_size=8)

@@ -51,6 +51,7 @@ def test_linucb_begins_as_the_queue_price_and_learns() -> None:
     assert len(set(decisions)) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["linucb", "mu-linucb"])
 def test_an_episode_gives_outcomes_to_policies_that_learn(name: str) -> None:
     """Every request's outcome reaches the policy, so none is open at the end."""

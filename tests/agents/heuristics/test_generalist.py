@@ -22,6 +22,8 @@ from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.make import resolve, shipped_profile
 from drlctl.envs.vector_env import OffloadVectorEnv
 
+pytestmark = pytest.mark.slow
+
 
 def first_worlds() -> list[World]:
     return [each.world for each in itertools.islice(draw_worlds([shipped_profile("digits-cnn")], first_seed=0), 3)]

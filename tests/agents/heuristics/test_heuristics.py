@@ -191,6 +191,7 @@ def test_queue_price_by_hand() -> None:
     assert (0, 1) in taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(HEURISTICS.keys() - {"linucb", "mu-linucb"}))
 def test_batches_are_decided_like_single_requests(name: str) -> None:
     """`choose` gives the decisions of `decide`."""

@@ -23,6 +23,7 @@ from tests.envs.profiles import make_observation
 NUM_RECORDED = 10_000
 
 
+@pytest.mark.slow
 def test_deployed_and_trained_network_decide_alike_on_recorded_observations() -> None:
     """On 10,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
     bundle = make_bundle(seed=5)
@@ -44,6 +45,7 @@ def test_deployed_and_trained_network_decide_alike_on_recorded_observations() ->
     assert len(set(decided.tolist())) > 3, "the comparison would be trivial"
 
 
+@pytest.mark.slow
 def test_deciding_imports_neither_torch_nor_stable_baselines3(tmp_path: Path) -> None:
     """Loading a bundle and deciding imports neither torch nor stable-baselines3."""
     save_bundle(make_bundle(), tmp_path / "bundle")

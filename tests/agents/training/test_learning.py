@@ -46,6 +46,7 @@ def test_an_untrained_agent_is_greedy(make) -> None:  # type: ignore[no-untyped-
     np.testing.assert_array_equal(_decisions(make(seed=3)), costs(BACKLOGS).argmin(axis=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [_ppo, _dqn], ids=["ppo", "dqn"])
 @pytest.mark.timeout(120)
 def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-def]

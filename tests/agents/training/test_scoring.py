@@ -47,6 +47,7 @@ def make(request: pytest.FixtureRequest) -> MakeAgent:
     return maker
 
 
+@pytest.mark.slow
 def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> None:
     """Saving and loading an agent changes neither its network nor its decisions."""
     agent = make()
@@ -79,6 +80,7 @@ def test_masked_candidates_are_never_taken(make: MakeAgent) -> None:
         assert (features["mask"][np.arange(len(BACKLOGS)), actions] == 1).all()
 
 
+@pytest.mark.slow
 def test_exploring_tries_every_allowed_candidate() -> None:
     """DQN's softmax exploration takes every allowed candidate at some time."""
     agent = _dqn()

@@ -59,6 +59,7 @@ def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     return Run(request.param, folder, _train(folder, request.param, progress=seen.append), seen)
 
 
+@pytest.mark.slow
 def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
     """A run's bundle loads, decides, and has its provenance."""
     bundle = load_bundle(run.folder / BUNDLE_NAME)
@@ -90,6 +91,7 @@ def test_training_starts_as_the_generalist(run: Run) -> None:
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
 def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
     """It does on request, and if the generalist's weights do not fit."""
@@ -103,6 +105,7 @@ def _poor_weights(**sizes: int) -> Weights:
     return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
     """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
@@ -114,6 +117,7 @@ def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
     np.testing.assert_allclose(held_out.costs_of(BundlePolicy(bundle)), held_out.costs_of(QueuePrice(held_out.cost_model)))
 
 
+@pytest.mark.slow
 def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
     """The error has both sizes."""
     with pytest.raises(InvalidBundle, match=r"state_size=3,.*needs.*state_size="):
@@ -127,6 +131,7 @@ def test_scores_name_the_static_policies(run: Run) -> None:
     assert np.isfinite(list(scores.values())).all()
 
 
+@pytest.mark.slow
 def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None:
     """The same seed gives the same curve, and another seed another one."""
     again, other = (_train(tmp_path / str(seed), run.algo, seed=seed).curve for seed in (1, 2))
@@ -135,6 +140,7 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
     assert costs[0] != costs[2]
 
 
+@pytest.mark.slow
 def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A larger mean saving that comes from one lucky episode does not count."""
     savings = iter([(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (2, 2, 2, 2)])
@@ -155,6 +161,7 @@ class Crash(Exception):
     """Raised in place of an interruption."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     """A resumed run continues from the last checkpoint, without missing or repeated evaluations."""

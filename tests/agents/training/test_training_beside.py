@@ -54,6 +54,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     """Training starts with the fixed tau that costs least with the queue price."""
     bundle, curve = load_bundle(folder / BUNDLE_NAME), (folder / "curve.jsonl").read_text().splitlines()
@@ -118,6 +119,7 @@ def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
     assert again.curve[-1].timesteps == curve[-1]
 
 
+@pytest.mark.slow
 def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     """With DQN for requests, the bundle also has a tau network, which PPO trains."""
     bundle = run(tmp_path, "dqn", timesteps=256).bundle

@@ -16,6 +16,8 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.errors import InvalidConfig
 
+pytestmark = pytest.mark.slow
+
 
 def _short(num_requests: int) -> Pair:
     scenario, profile = resolve("congested", None)

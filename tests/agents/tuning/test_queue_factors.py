@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.tuning.queue_factors import mean_costs, tuned_factors, with_queue_factors
@@ -10,6 +11,8 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
+
+pytestmark = pytest.mark.slow
 
 
 def _congested(**changes: float) -> Pair:

@@ -42,6 +42,7 @@ def _run_episodes(env: VectorEnv[Any, Any, Any]) -> tuple[np.ndarray, np.ndarray
     return np.array([step[1] for step in steps]), np.array([step[2] for step in steps])
 
 
+@pytest.mark.slow
 def test_shaping_moves_rewards_but_keeps_their_sum() -> None:
     """Shaping changes single rewards, but not the sum over an episode."""
     plain, dones = _run_episodes(_env(shaping=False))

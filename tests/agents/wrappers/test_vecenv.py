@@ -75,6 +75,7 @@ class LinkOnly:
         return (raw.uplink_rate_bytes_per_s[:, None] / 1e6).astype(np.float32)
 
 
+@pytest.mark.slow
 def test_observations_and_rewards_of_ones_own() -> None:
     """Features by name, a class that makes observations, and a function that prices requests."""
     env = _make(view=("deadline", "cost"))
@@ -99,6 +100,7 @@ def test_masks_and_attributes() -> None:
     assert not env.has_attr("something_else")
 
 
+@pytest.mark.slow
 def test_other_algorithms_run() -> None:
     """DQN, and MaskablePPO if it is installed, learn some steps in it."""
     DQN("MlpPolicy", VecMonitor(_make(view=())), learning_starts=16, buffer_size=100, device="cpu").learn(64)

@@ -84,6 +84,7 @@ def test_without_a_limit_drift_is_only_reported() -> None:
     assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 20)])
 def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery_s: float) -> None:
     """At 1000 it never answers, so the device gets no times of it."""
@@ -126,6 +127,7 @@ def test_a_device_without_a_controller_corrects_its_fallback() -> None:
 ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.0, 5e-324, 0.01, 1e6])
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(ANY, ANY, AMOUNT, AMOUNT, st.sampled_from([0, 1, 2**64 - 1]), st.sampled_from(["ok", "deadline"]), st.booleans())
 def test_no_report_breaks_the_controller_or_its_page(

@@ -85,6 +85,7 @@ def test_a_torn_picture_is_refused(tmp_path: Path) -> None:
         load_drawing(tmp_path / "x.png", SPEC)
 
 
+@pytest.mark.slow
 def test_a_huge_picture_is_refused_before_it_is_decoded(tmp_path: Path) -> None:
     """An image with too many pixels is refused before it is decoded."""
     Image.new("1", (20_000, 20_000)).save(tmp_path / "x.png")

@@ -30,6 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_own_profiles_come_before_the_shipped_one(capsys: pytest.CaptureFixture[str]) -> None:
     """The shipped profile is used, with a note, until the user has measured one; a given file is used in any case."""
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)
@@ -85,6 +86,7 @@ def test_a_users_model_is_built_before_its_profile_is_checked(digits_model: Path
     assert set(built) == {"mine"}
 
 
+@pytest.mark.slow
 def test_a_missing_profile_is_measured_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """If no profile fits, one is measured and saved, and the next command finds it."""
     measured = []
@@ -103,6 +105,7 @@ def test_a_missing_profile_is_measured_once(monkeypatch: pytest.MonkeyPatch, cap
     assert "profile: profiles/digits-cnn.json, measured in 0 s" in printed
 
 
+@pytest.mark.slow
 def test_a_measurement_for_one_scenario_replaces_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the model's profile lacks a measurement that a scenario needs, this scenario gets a profile of its own."""
     monkeypatch.setattr(profiling, "profile_live", lambda scenario, progress: (make_profile(scenario), None))
@@ -113,6 +116,7 @@ def test_a_measurement_for_one_scenario_replaces_no_other(monkeypatch: pytest.Mo
     assert sorted(path.name for path in Path("profiles").iterdir()) == ["digits-cnn.json", "digits-cnn.mine.json"]
 
 
+@pytest.mark.slow
 def test_a_deadline_that_cannot_be_met_is_not_measured_again() -> None:
     """Another measurement would not help, so the command ends with the reason."""
     hasty = msgspec.structs.replace(CONGESTED, workload=msgspec.structs.replace(CONGESTED.workload, deadline_s=0.004))

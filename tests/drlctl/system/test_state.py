@@ -52,6 +52,7 @@ def test_what_is_published_is_found(tmp_path: Path) -> None:
         find_running(path)
 
 
+@pytest.mark.slow
 def test_a_dead_process_is_not_found(tmp_path: Path) -> None:
     """The state of a dead process is ignored and can be overwritten."""
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:

@@ -22,6 +22,7 @@ def square(part: Part, progress: Progress) -> int:
     return int(part.argument**2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_processes", [1, 2])
 def test_parts_run_in_order_or_in_processes(num_processes: int, tmp_path: Path) -> None:
     """With the same results, files and progress, and with the error of a part."""

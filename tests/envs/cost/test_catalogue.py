@@ -52,6 +52,7 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
     return losses
 
 
+@pytest.mark.slow
 def test_coverage_against_brute_force(catalogue: Catalogue) -> None:
     """The catalogue's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
     assert len(catalogue.decisions) < MODEL.num_decisions
@@ -86,6 +87,7 @@ def test_more_members_lose_less() -> None:
     assert regrets[0] > 10 * regrets[-1]
 
 
+@pytest.mark.slow
 def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     """Lazy greedy selection chooses the same members as evaluating all gains in every step."""
     model = build_cost_model(make_profile(), make_fixed_scenario(), MODEL.decisions[:67])
@@ -110,6 +112,7 @@ def test_the_same_arguments_give_the_same_catalogue(catalogue: Catalogue) -> Non
     assert indices == sorted(indices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in shipped_scenarios() if load_scenario(name).model in shipped_profiles()])
 def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
@@ -177,6 +180,7 @@ def test_a_cost_model_without_the_usual_members_has_a_catalogue() -> None:
     assert 1 <= len(catalogue.decisions) <= 4
 
 
+@pytest.mark.slow
 def test_thousands_of_decisions_are_few_enough() -> None:
     """For 1,892 decisions of a deep model, 64 members have a mean regret of at most 0.5 %."""
     profile = make_deep_profile(42)

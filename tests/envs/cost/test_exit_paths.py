@@ -130,6 +130,7 @@ def test_every_technique_is_enumerated_once(model: CostModel, scenario: Scenario
     assert all(one.exit > 0 for one in decisions if one.early_exit)
 
 
+@pytest.mark.slow
 def test_the_catalogue_covers_techniques(model: CostModel) -> None:
     """With codecs and early exits, 64 members have a mean regret of at most 0.5 %."""
     catalogue = build_catalogue(model, samples=4000)

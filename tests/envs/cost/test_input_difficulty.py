@@ -114,6 +114,7 @@ def test_predictions_for_other_exits_are_refused() -> None:
         RawState.from_observations([make_observation(), make_observation(difficulty=TOLD)])
 
 
+@pytest.mark.slow
 def test_errors_are_adjusted_for_each_exit_path() -> None:
     """With codecs and early exits, errors are adjusted for each exit path."""
     model, off = rich(on=True), rich(on=False)

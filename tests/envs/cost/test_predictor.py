@@ -383,6 +383,7 @@ def test_latency_is_monotonic(state: dict[str, Any], name: str, factor: float) -
     assert (more.miss >= less.miss).all() or (np.abs(more.latency_s - state["deadline_s"]) < 1e-6).any()
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(state=states)
 def test_costs_are_bounded_and_waits_are_part_of_the_latency(state: dict[str, Any]) -> None:

@@ -59,6 +59,7 @@ def test_it_stays_with_its_decisions() -> None:
     assert msgspec.json.decode(msgspec.json.encode(fewer), type=type(fewer)) == fewer
 
 
+@pytest.mark.slow
 def test_where_nothing_is_told_everything_is_loaded() -> None:
     """The feature is 0 in the vectorised simulator, which keeps all models in memory, and follows the memory in the event-driven one."""
     scenario: Scenario = with_tier(steady(5.0, num_requests=30), "edge", model_memory_bytes=10_000_000)

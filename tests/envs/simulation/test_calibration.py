@@ -54,6 +54,7 @@ def test_an_inaccurate_simulator_has_a_notice() -> None:
     assert "off by 8.3%" in residuals.busy_notice()[0]
 
 
+@pytest.mark.slow
 def test_a_stalled_host_is_measured_again() -> None:
     """An episode with overheads near the deadline is repeated."""
     host = Host(BUSY, QUIET)
@@ -72,6 +73,7 @@ def test_without_repetitions_there_is_one_attempt() -> None:
     assert host.num_played == 1
 
 
+@pytest.mark.slow
 def test_a_host_that_stays_busy_is_refused() -> None:
     """Calibration fails if overheads stay so large that every request would miss its deadline."""
     host = Host(BUSY)

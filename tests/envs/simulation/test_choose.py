@@ -39,6 +39,7 @@ def test_the_vectorised_simulator_is_preferred() -> None:
     assert isinstance(batch_sim(busy_scenario(), make_profile(), 2), VectorSim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edge", [{"batching": BatchingConfig(max_batch=2, fixed_fraction=0.5)}, {"tenancy": TenancyConfig(admission=False)}]
 )
@@ -58,6 +59,7 @@ def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     assert observation["state"].shape[0] == len(reward) == 2
 
 
+@pytest.mark.slow
 def test_peer_offloading_needs_several_edges() -> None:
     """Peer offloading needs the event-driven simulator only if there are several edges."""
     scenario = busy_scenario(20)

@@ -62,6 +62,7 @@ def test_breakdowns_tile_the_latency(outcomes: tuple[Outcome, ...]) -> None:
         assert min(parts(outcome.breakdown)) >= 0
 
 
+@pytest.mark.slow
 def test_outcomes_come_in_the_order_they_end(system: EventSystem, outcomes: tuple[Outcome, ...]) -> None:
     """Outcomes are sorted by the time at which they end."""
     step, arrivals = system.reset(SEED), {}
@@ -109,6 +110,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
         assert again == observation
 
 
+@pytest.mark.slow
 def test_a_device_that_only_encodes_is_used() -> None:
     """A device that only encodes has no compute time, but its memory is charged."""
     scenario = msgspec.structs.replace(priced(), techniques=TECHNIQUES)

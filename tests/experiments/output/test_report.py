@@ -6,6 +6,8 @@ import csv
 import io
 from pathlib import Path
 
+import pytest
+
 from drlctl.experiments.output.page import as_html, write_page
 from drlctl.experiments.output.report import Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.output.style import Figure
@@ -44,6 +46,7 @@ def test_sections_for_one_medium_and_empty_ones() -> None:
     assert [word for word in ("Both", "Short", "Long", "Empty", "no box") if word in html] == ["Both", "Long"]
 
 
+@pytest.mark.slow
 def test_figures_are_in_the_page_and_in_files(tmp_path: Path) -> None:
     drawn = Plot(name="drawn", title="Drawn", caption="", draw=lambda: Figure(figsize=(1, 1)).subplots().figure)
     absent = Plot(name="absent", title="Absent", caption="", draw=lambda: None)

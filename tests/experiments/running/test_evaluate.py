@@ -244,6 +244,7 @@ def test_a_disturbed_episode_is_kept_when_the_second_attempt_ends_early(monkeypa
     assert len({record.key for record in records}) == len(records) == 4 * SCENARIO.workload.num_requests
 
 
+@pytest.mark.slow
 @linux
 @pytest.mark.parametrize("wanted", [False, True])
 def test_processors_are_kept_awake_while_live_episodes_are_played(wanted: bool) -> None:

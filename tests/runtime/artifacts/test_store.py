@@ -140,6 +140,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(operations=OPERATIONS, max_bytes=st.integers(10, 60))
 def test_any_operations_keep_the_store_valid(

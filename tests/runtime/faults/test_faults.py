@@ -72,6 +72,7 @@ def test_every_request_is_answered_once_and_in_time(first: int) -> None:
         assert [outcome.status for outcome in last] == ["ok"] * 3, f"seed {seed}: {last}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [DEVICE, EDGE])
 def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
     """Requests that were sent before the stop succeed. Later ones are refused at once, and then the process ends."""
@@ -101,6 +102,7 @@ def test_a_seed_repeats_its_faults() -> None:
     assert Counter(outcome.status for (_, outcome), *_ in first.outcomes.values())["ok"] > 3
 
 
+@pytest.mark.slow
 def test_the_faults_are_felt() -> None:
     """Without faults every request with enough time succeeds; with them, some fail for each reason."""
     statuses: Counter[str] = Counter()

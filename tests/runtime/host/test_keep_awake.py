@@ -21,6 +21,7 @@ def spinners() -> list[psutil.Process]:
     return [child for child in psutil.Process().children() if any(part.endswith("spin.py") for part in child.cmdline())]
 
 
+@pytest.mark.slow
 @linux
 def test_one_process_of_the_lowest_class_for_each_processor() -> None:
     """One idle-priority process runs on each processor during the block, and none after it."""

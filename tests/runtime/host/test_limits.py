@@ -56,6 +56,7 @@ def test_the_lowest_memory_limit_holds(tmp_path: Path, membership: str, files: d
     assert memory_limit_bytes(make_system(tmp_path, membership, files)) == num_bytes
 
 
+@pytest.mark.slow
 def test_a_real_quota_is_found() -> None:
     """The quota of a real control group is found."""
     root = next((path for path in (Path("/sys/fs/cgroup/cpu"), Path("/sys/fs/cgroup")) if path.is_dir()), Path("/nowhere"))

@@ -64,6 +64,7 @@ def test_cross_validated_predictions_are_not_too_good() -> None:
     assert brier(fitted.model.probability(features), wrong) < brier(fitted.held_out, wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_what_is_chance_is_not_predicted(seed: int) -> None:
     """If no feature is informative, the exit is not predicted, and its model is the base rate."""

@@ -93,6 +93,7 @@ def test_loss_is_never_exceeded_on_the_calibration_set(case: Case) -> None:
     assert cost <= costs[-1] * len(correct[-1]) + 1e-9
 
 
+@pytest.mark.slow
 @given(cases(st.integers(2, 3), max_examples=8))
 def test_small_searches_are_exact(case: Case) -> None:
     """For few examples, no other thresholds have less cost within the allowed loss."""
@@ -134,6 +135,7 @@ def test_impossible_inputs_are_refused(entropies: np.ndarray, correct: np.ndarra
         calibrate_thresholds(entropies, correct, costs, loss)
 
 
+@pytest.mark.slow
 def test_nodes_can_use_it() -> None:
     """The module imports neither torch, onnx nor scikit-learn."""
     code = "import sys, runtime.inference.early_exit; print([name for name in ('torch', 'onnx', 'sklearn') if name in sys.modules])"

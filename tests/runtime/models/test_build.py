@@ -94,6 +94,7 @@ def test_a_torn_directory_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, t
     assert find_model(tiny_spec.name, tmp_path) is None
 
 
+@pytest.mark.slow
 def test_concurrent_callers_share_one_build(tiny_spec: ModelSpec, tmp_path: Path) -> None:
     """If several processes need a model at the same time, one of them builds it."""
     finished: list[str] = []
@@ -125,6 +126,7 @@ def test_unknown_name_lists_the_zoo(tmp_path: Path) -> None:
         ensure_model("digits", tmp_path)
 
 
+@pytest.mark.slow
 def test_missing_extra_says_what_to_install(tmp_path: Path) -> None:
     """Without torch, the error names the extra to install."""
     code = """

@@ -34,6 +34,7 @@ def config(model: Path, topology: Topology | None = None, **more: str) -> NodeCo
     return NodeConfig(name="device", tier="device", model_dirs=(str(model),), preload=False, topology=topology or Topology(), **more)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_a_node_leaves_nothing_in_its_user_s_home_folder(tmp_path: Path) -> None:
     """ONNX Runtime's telemetry is off, which would write an identifier to the home folder."""
     environment = {name: value for name, value in os.environ.items() if name not in {"ORT_DISABLE_TELEMETRY", "XDG_CACHE_HOME"}}

@@ -116,6 +116,7 @@ def test_nodes_that_are_started_for_jobs_allow_these_and_no_others() -> None:
     assert set(access.data) == {"digits", "sensors:a.zip", "../runs/old"}
 
 
+@pytest.mark.slow
 def test_nothing_that_is_refused_is_imported(tmp_path: Path) -> None:
     """The refused module would write a file when imported."""
     (tmp_path / "trap.py").write_text("open('sprung', 'w')\n")

@@ -74,6 +74,7 @@ def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, mon
         assert arrives(by_default, router, 5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [PART_BYTES - CURVE_BYTES, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, MAX_TENSOR_BYTES])
 def test_large_frames_arrive_in_both_directions(folders: dict[str, Path], router: Router, size: int) -> None:
     """Encryption makes each part longer than it is."""

@@ -202,6 +202,7 @@ def believing_controllers() -> tuple[Controller, ...]:
     return tuple(Controller(prepare(make_bundle(cost_model=each), max_age_s=math.inf)) for each in (make_cost_model(), trained_model))
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(observation=_observation)
 def test_every_observation_gets_an_answer(observation: Observation) -> None:

@@ -45,6 +45,7 @@ def test_a_point_has_the_figures_of_its_step() -> None:
     assert history.points() == [Point(at_s=100, num_requests=3, num_missed=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1, 3])
 def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slowdown: float) -> None:
     supervisor, world = supervised(max_drift=1.5)

@@ -54,6 +54,7 @@ def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_
     assert reason in trial.verdict.reason
 
 
+@pytest.mark.slow
 def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:
     supervisor, world = supervised()
     world.slowdowns = {"edge": 15}
@@ -69,6 +70,7 @@ def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:
     assert supervisor.loaded is operators
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "reason"), [("speed", "other machines"), ("policy", "predicted cost")])
 def test_the_shadow_rejects_a_candidate_before_it_decides(wrong: str, reason: str) -> None:
     supervisor, world = supervised()
@@ -78,6 +80,7 @@ def test_the_shadow_rejects_a_candidate_before_it_decides(wrong: str, reason: st
     assert reason in supervisor.learning
 
 
+@pytest.mark.slow
 def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
     supervisor, world = supervised()
     before, usual = supervisor.loaded, world.run(1)[0].decision

@@ -48,6 +48,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "own_rules", raising=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_folder")
 def test_own_policies_are_checked() -> None:
     """A valid policy decides every request; a wrong decision is an error that has the nearest valid one."""
@@ -66,6 +67,7 @@ def test_own_policies_are_checked() -> None:
             factory(*models)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_folder")
 def test_a_served_policy_never_stops_the_controller(tmp_path: Path) -> None:
     """A policy from a file decides, and greedy decides when it fails."""

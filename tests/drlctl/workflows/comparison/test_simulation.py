@@ -27,6 +27,8 @@ from drlctl.workflows.spread import Function, Part
 from tests.agents.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
 
+pytestmark = pytest.mark.slow
+
 
 def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> None:
     """Two trainings are one row, and one with other settings is another."""

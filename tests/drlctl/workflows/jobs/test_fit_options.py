@@ -18,6 +18,7 @@ data = { num_clients = 2, partition = "iid" }
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -16,6 +16,8 @@ from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.workflows.modelling.models import split_network
 from tests.drlctl.conftest import RunHere
 
+pytestmark = pytest.mark.slow
+
 MODELS = (
     "alexnet", "digits-cnn", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm", "mobilenet",
     "mobilenet-v2", "resnet", "resnet-small",
@@ -76,7 +78,6 @@ def test_a_damaged_specification_hides_no_other(tmp_path: Path, run_here: RunHer
     assert "torn is left out" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_registered_model_is_split_as_it_is_built(own: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A registered model is split with its pixel scaling and its exits."""
     monkeypatch.chdir(own)
@@ -107,7 +108,6 @@ def test_show_tells_what_was_measured(digits_model: Path, tmp_path: Path, run_he
     assert entry["manifest"]["exit_ends"] == [3, 5, 7]
 
 
-@pytest.mark.slow
 def test_own_network_is_split(own: Path, run_here: RunHere) -> None:
     """A network from a module in the current folder can be split at its exit, without changing the file."""
     done = run_here("models", "split", "own_networks:Own", "--input", "1x3x16x16", "--json", cwd=own)
@@ -121,7 +121,6 @@ def test_own_network_is_split(own: Path, run_here: RunHere) -> None:
     assert (own / "own_networks.py").read_text() == NETWORK
 
 
-@pytest.mark.slow
 def test_own_network_as_a_table(own: Path, run_here: RunHere) -> None:
     """The table has a row for each cut, with its bytes and tensors, and with `--all` for each possible one."""
     done = run_here("models", "split", "own_networks:Own", "--input", "1x3x16x16", "--all", cwd=own)
@@ -131,7 +130,6 @@ def test_own_network_as_a_table(own: Path, run_here: RunHere) -> None:
     assert "\n-  " in done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.drlctl.conftest import RunHere
 
 TABLE = "tier,block,seconds,bytes\n,0,,1000\ndevice,1,0.1,8\nedge,1,0.02,8\n"
@@ -31,6 +33,7 @@ def test_a_profile_from_a_table(run_here: RunHere, tmp_path: Path) -> None:
     assert (live.returncode, "'phone' is only a table of measurements" in live.stderr) == (65, True)
 
 
+@pytest.mark.slow
 def test_a_replay(run_here: RunHere, tmp_path: Path) -> None:
     for name, text in {"net.csv": TABLE, "replay.toml": REPLAY}.items():
         (tmp_path / name).write_text(text, encoding="utf-8")

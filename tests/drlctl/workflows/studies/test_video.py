@@ -17,6 +17,8 @@ from drlctl.experiments.studies.video.run import run_video
 from tests.drlctl.conftest import RunHere
 from tests.experiments.studies.video.highway import HEIGHT, WIDTH, draw_highway
 
+pytestmark = pytest.mark.slow
+
 KNOBS = Knobs(scales=(1,), intervals=(1, 2))
 
 
@@ -35,7 +37,6 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Iterator[VideoRun]:
     assert shares == sorted(shares)
 
 
-@pytest.mark.slow
 def test_every_player_reports_every_frame_through_the_nodes(report: VideoRun) -> None:
     """Every policy's row covers all frames, and the golden setting agrees with itself."""
     golden, fixed, reprofiled, oracle = report.rows
@@ -49,7 +50,6 @@ def test_every_player_reports_every_frame_through_the_nodes(report: VideoRun) ->
     assert len(reprofiled.settings) == len(oracle.settings) == 2
 
 
-@pytest.mark.slow
 def test_looks_cost_what_they_send(report: VideoRun) -> None:
     """Each setting sends as many bytes as its region and interval need."""
     num_bytes = {each.setting: each.cost.uplink_bytes for each in report.learnt}
@@ -61,7 +61,6 @@ def test_looks_cost_what_they_send(report: VideoRun) -> None:
     assert num_bytes[KnobSetting(interval=2)] == pytest.approx(num_bytes[GOLDEN] / 2, rel=0.05)
 
 
-@pytest.mark.slow
 def test_the_network_sees_the_car(report: VideoRun) -> None:
     """The network trained on pseudo-labels finds the car in other frames, and the report mentions its limits."""
     assert report.pseudo_label_f1 > 0.7

@@ -39,6 +39,7 @@ def record(folder: Path, number: int, **slowdowns: float) -> list[Recorded]:
         return last_recorded(folder, world, number)
 
 
+@pytest.mark.slow
 def test_the_recorder_joins_by_id_limits_its_files_and_survives_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.serving.controller.recorder.MAX_FILE_BYTES", 100_000)
     record(tmp_path, 1)
@@ -59,6 +60,7 @@ def test_links_and_pipes_in_the_shared_folder_are_refused(tmp_path: Path) -> Non
         read_recorded(tmp_path, 1)
 
 
+@pytest.mark.slow
 def test_the_simulator_gets_the_measured_speeds_links_and_load(tmp_path: Path) -> None:
     scenario, profile = refit(make_pair(), record(tmp_path, 300, uplink=10, edge=3, device=0.5))
     fitted = build_cost_model(profile, scenario, true_model().decisions)
@@ -68,6 +70,7 @@ def test_the_simulator_gets_the_measured_speeds_links_and_load(tmp_path: Path) -
     assert mean_rate_per_s(scenario.workload) == pytest.approx(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [0.0, 0.6])
 def test_the_simulated_edge_reports_the_load_that_the_real_one_did(tmp_path: Path, load: float) -> None:
     requests = [replace(each, observation=replace(each.observation, neighbours_load=load)) for each in record(tmp_path, 100, edge=2)]

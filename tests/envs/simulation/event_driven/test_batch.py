@@ -36,6 +36,7 @@ def actions(num_steps: int) -> np.ndarray:
     return np.random.default_rng(0).integers(len(valid_decisions(make_profile())), size=(num_steps, len(SEEDS)))
 
 
+@pytest.mark.slow
 def test_rewards_are_the_costs_of_the_typed_system() -> None:
     """Every request ends once in its episode, and rewards are minus the costs of the outcomes."""
     sim = made()
@@ -58,6 +59,7 @@ def test_rewards_are_the_costs_of_the_typed_system() -> None:
         assert total[env] == pytest.approx(-sum(cost(scenario().objective, outcome) for outcome in outcomes))
 
 
+@pytest.mark.slow
 def test_the_same_seeds_give_the_same_episodes() -> None:
     """The same seeds repeat all episodes, also later ones, and other seeds give others."""
 

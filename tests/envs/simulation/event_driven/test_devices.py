@@ -17,6 +17,8 @@ from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Outcome
 
+pytestmark = pytest.mark.slow
+
 ON_DEVICE, ON_EDGE = (Decision(model="digits-cnn", variant="int8", cuts=cuts, exit=2) for cuts in ((7, 7), (0, 7)))
 
 

@@ -26,6 +26,8 @@ from tests.envs.simulation.vectorised.test_job import JOB, LONG, SHORT, constant
 from tests.envs.simulation.vectorised.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
 from tests.envs.simulation.vectorised.test_simulator import run_episode as run_vectorised
 
+pytestmark = pytest.mark.slow
+
 FUTURE = (
     "cloud_num_own",
     "edge_num_own",

@@ -33,6 +33,7 @@ def outcomes() -> list[Outcome]:
     return outcomes_with(flooded(2), EDGE_ONLY)
 
 
+@pytest.mark.slow
 def test_an_overloaded_edge_offloads(outcomes: list[Outcome]) -> None:
     """An overloaded edge offloads part of its requests, and latencies fall."""
     handed = [outcome for outcome in outcomes if outcome.handed_over]
@@ -41,6 +42,7 @@ def test_an_overloaded_edge_offloads(outcomes: list[Outcome]) -> None:
     assert helped < 0.6 * alone
 
 
+@pytest.mark.slow
 def test_the_breakdown_has_the_transfer_between_edges(outcomes: list[Outcome]) -> None:
     """The breakdown and the bytes include the transfer to the neighbour and back."""
     for outcome in outcomes:

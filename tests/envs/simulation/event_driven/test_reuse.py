@@ -16,6 +16,8 @@ from drlctl.runtime.messages import Decision
 from tests.envs.simulation.event_driven.episodes import SEED
 from tests.envs.simulation.reusing import EDGE_LOOKUP_S, EDGE_LOOKUP_S_PER_BYTE, LOOKUP_S, THUMBNAIL_S, make_examples, reusing
 
+pytestmark = pytest.mark.slow
+
 CAMERA = InputsConfig(frames_per_picture=6.0, perturbation="noise", perturbed_fraction=0.7, stream="camera")
 STILL = FilterConfig(threshold=12.0, max_age_s=2.0)
 BLIND = FilterConfig(threshold=100.0, max_age_s=0.6, measure="mean", side=8)

@@ -39,6 +39,7 @@ def median_s(outcomes: list[Outcome]) -> float:
     return float(np.median([outcome.latency_s for outcome in outcomes]))
 
 
+@pytest.mark.slow
 def test_batches_take_what_the_profile_says() -> None:
     """A batch takes the fixed part plus a time per row, and has at most `max_batch` rows."""
     load_per_s = 1.3 / alone_s()
@@ -68,6 +69,7 @@ def test_batch_times_are_measured_or_configured() -> None:
     assert constants.fixed_fractions["edge"] == {profile.model: {"fp32": 0.3, "int8": 0.3}}
 
 
+@pytest.mark.slow
 def test_a_tenant_is_isolated_from_an_overload() -> None:
     """A tenant within its share waits for at most a few requests, even if another tenant overloads the edge."""
     flooded = wide(steady(0.2 / alone_s(), neighbours_per_s=1.5 / alone_s()))
@@ -78,6 +80,7 @@ def test_a_tenant_is_isolated_from_an_overload() -> None:
     assert np.quantile([outcome.breakdown.queue_s[1] for outcome in shielded], 0.9) < 4 * alone_s()
 
 
+@pytest.mark.slow
 def test_credit_shortens_the_wait_of_bursts() -> None:
     """A tenant waits less for its bursts if it has more credit."""
     flooded = wide(steady(0.35 / alone_s(), neighbours_per_s=1.5 / alone_s()))

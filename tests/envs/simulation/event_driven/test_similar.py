@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.profiling.profile import Profile
@@ -48,6 +49,7 @@ def test_errors_of_sharing_are_counted() -> None:
     assert all(outcome.correct for outcome in outcomes if outcome.reused == "no" and outcome.status == "ok")
 
 
+@pytest.mark.slow
 def test_without_classes_an_answer_fits_only_its_own_picture() -> None:
     """Answers such as segmentation maps are right only for the picture that they were computed for."""
     profile = msgspec.structs.replace(flawless(make_profile()), classes=())

@@ -42,6 +42,7 @@ def test_executing_is_replaying() -> None:
     assert all(later >= earlier - 1e-9 for earlier, later in itertools.pairwise(ended_s))
 
 
+@pytest.mark.slow
 def test_requests_without_a_decision_are_refused() -> None:
     """In a replay, requests without a decision fail with `overload`, and all others are decided as given."""
     system = made()

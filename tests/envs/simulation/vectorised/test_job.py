@@ -27,6 +27,8 @@ from tests.envs.jobs import with_job
 from tests.envs.profiles import make_profile
 from tests.runtime.training.updates import record_of
 
+pytestmark = pytest.mark.slow
+
 SEEDS = (101, 102)
 SURFACE = ConvergenceModel(
     curvatures=(1.0, 0.1), initial_gaps=(1.0, 1.0), irreducible_loss=0.1, noise=0.01, spread=0.5, heterogeneity=(0.1, 0.1)
@@ -135,7 +137,6 @@ def recorded(taus: Sequence[int]) -> Recording:
     return Recording(learning_rate=0.1, initial_loss=float(SURFACE.loss(SURFACE.start(1))[0]), rounds=tuple(records))
 
 
-@pytest.mark.slow
 def test_a_profile_has_the_times_of_the_recorded_rounds() -> None:
     """The profile gets times per step, client and round from the records, and the convergence model's error on each run."""
     profiled = profile_job(FitJob(), [recorded([2] * 10 + [4] * 4)], [recorded([8] * 4)], lambda up, down: (up + down) / 1000)

@@ -27,6 +27,8 @@ from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 from tests.envs.simulation.vectorised.test_job import JOB
 
+pytestmark = pytest.mark.slow
+
 BESIDE = msgspec.structs.replace(JOB, taus=(1, 5, 20))
 SEEDS = (7, 8)
 

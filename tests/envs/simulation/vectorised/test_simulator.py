@@ -32,6 +32,8 @@ from tests.envs.profiles import (
 )
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 
+pytestmark = pytest.mark.slow
+
 NUM_ENVS = 2
 SEEDS = (101, 102)
 RECEIVING = RadioPower(states=RadioStates(receive_slope_watts_per_byte_per_s=1e-6))

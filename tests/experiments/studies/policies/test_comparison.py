@@ -23,6 +23,8 @@ from tests.experiments.worlds import (
     toy_scenario,
 )
 
+pytestmark = pytest.mark.slow
+
 SCENARIO = toy_scenario()
 
 

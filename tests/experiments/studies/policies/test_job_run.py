@@ -62,6 +62,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     return compare(matchup, folder), read_records(folder.records)
 
 
+@pytest.mark.slow
 def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) -> None:
     """Costs include an equal share of the reward for the decrease of the loss."""
     summary, records = results

@@ -83,6 +83,7 @@ class Page(HTMLParser):
         assert self.open.pop() == tag
 
 
+@pytest.mark.slow
 def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
     """One file: no script, no link out, every picture inline; and its tags nest."""
     text = reported.report.read_text()
@@ -155,6 +156,7 @@ def hostile_summary() -> tuple[Summary, list[Record]]:
     return hostile, [record for group in groups for record in group]
 
 
+@pytest.mark.slow
 def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
@@ -169,6 +171,7 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
         write_figure(tmp_path / plot.name, plot.draw)  # a `$` in a name is no mathematics: it must not raise
 
 
+@pytest.mark.slow
 def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
     """Nothing answered, nobody decided, one policy, no replay: fewer pictures, no crash."""
     records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
@@ -188,6 +191,7 @@ def test_policies_look_different_and_always_the_same() -> None:
     assert (colour(fewer, "greedy"), dash(fewer, "greedy")) == looks["greedy"]
 
 
+@pytest.mark.slow
 def test_without_matplotlib_the_extra_is_named() -> None:
     """What to install is in the message."""
     program = (
@@ -200,6 +204,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
     assert "needs the extra report" in done.stdout
 
 
+@pytest.mark.slow
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (

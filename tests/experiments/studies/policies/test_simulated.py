@@ -54,6 +54,7 @@ def short() -> Pair:
     return Pair(msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=60)), profile)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["greedy", "cloud-only"])
 def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""

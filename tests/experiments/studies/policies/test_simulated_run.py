@@ -48,6 +48,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     return compare(matchup, folder), read_records(folder.records)
 
 
+@pytest.mark.slow
 def test_the_simulator_agrees_with_itself(results: tuple[Summary, list[Record]]) -> None:
     """Replaying the simulator's own decisions gives exactly the same outcomes and costs."""
     gap = results[0].sim_to_live

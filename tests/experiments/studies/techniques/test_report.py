@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.page import write_page
 from drlctl.experiments.results.columns import results_of
@@ -21,6 +23,7 @@ def make_effect(name: str, **changes: object) -> Effect:
     return Effect(technique=name, what=f"what {name} does", off=setting, on=setting, change=change)
 
 
+@pytest.mark.slow
 def test_it_shows_every_technique(tmp_path: Path) -> None:
     """The page has the plot and a text for every technique, and loads nothing from elsewhere."""
     scenario = Scenario(name="<calm>")

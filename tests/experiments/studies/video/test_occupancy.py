@@ -26,6 +26,7 @@ def bright_cells(num_pictures: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
     return (rng.integers(40, 100, (num_pictures, 3, 24, 32)) + bright).astype(np.uint8), occupied
 
 
+@pytest.mark.slow
 def test_cells_are_learnt_and_found_again(tmp_path: Path) -> None:
     """A trained network finds occupied cells in new images, and the same training is not repeated."""
     images, occupied = bright_cells(16, seed=1)
@@ -58,6 +59,7 @@ def test_other_strides_are_refused(stride: int) -> None:
         cell_network(stride=stride)
 
 
+@pytest.mark.slow
 def test_a_file_without_the_weights_is_refused(tmp_path: Path) -> None:
     """A file without matching weights is refused."""
     images, occupied = bright_cells(4, seed=1)

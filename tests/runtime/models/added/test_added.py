@@ -21,6 +21,8 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.variant_names import AddOptions
 
+pytestmark = pytest.mark.slow
+
 COLOURS = {"blue": (20, 30, 200), "green": (20, 190, 40), "red": (210, 30, 30)}
 """The classes in the order of the network's outputs, and their colour."""
 FACTORY = f"{__name__}:Colours"

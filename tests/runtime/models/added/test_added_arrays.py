@@ -20,6 +20,8 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.spec.variant_names import AddOptions
 
+pytestmark = pytest.mark.slow
+
 NUM_CLASSES, NUM_TOKENS, LENGTH = 3, 12, 10
 FACTORY = f"{__name__}:Votes"
 TOPICS = np.eye(NUM_CLASSES, dtype=np.float32)[np.arange(NUM_TOKENS) % NUM_CLASSES]

@@ -18,6 +18,8 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.variant_names import AddOptions
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
+pytestmark = pytest.mark.slow
+
 NETWORKS = "tests.runtime.models.answering_networks"
 
 

@@ -42,6 +42,7 @@ class OnePicture(quantization.CalibrationDataReader):
         return next(self._feeds, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["QDQ", "QOperator", "float16", "optimised"])
 def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
     """ONNX Runtime's own tools write them.  Two of them use operators of its own domain."""
@@ -60,6 +61,7 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
     assert_like_file(engine, file, PICTURE, tolerance=1e-2 if form == "float16" else 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["-1,3,-1,-1", "N,3,H,W"])
 def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     """A model for pictures also takes floats, in every shape that the file allows.  Paddle writes -1 for variable lengths."""
@@ -127,6 +129,7 @@ def test_inputs_need_no_batch_axis(tmp_path: Path) -> None:
     assert_like_file(engine, file, *(np.asarray(RNG.random(shape), np.float32) for shape in ((1, 3), (3,), (2, 1, 3), ())))
 
 
+@pytest.mark.slow
 def test_linked_weights_are_read(tmp_path: Path) -> None:
     """In the hub's cache, a model and its weights are links into one folder."""
     blobs, snapshot = tmp_path / "blobs", tmp_path / "snapshot"
@@ -207,6 +210,7 @@ def doubled(model: onnx.ModelProto, weight: str) -> onnx.ModelProto:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("segment", [(3, 5, 0), (1, 3, None)], ids=["after a cut", "between two cuts"])
 def test_a_cut_that_changes_the_answer_is_not_kept(segment: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The others stay."""

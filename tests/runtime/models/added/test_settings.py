@@ -29,6 +29,7 @@ def settings(engine: Engine) -> dict[str, tuple[str, str]]:
     return {setting.option: (setting.value, setting.origin) for setting in describe(engine.manifest)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "seen"),
     [
@@ -117,6 +118,7 @@ def test_options_for_pictures_do_not_vanish_with_arrays(tmp_path: Path) -> None:
         add(classifier(tmp_path), unlabelled=arrays(tmp_path, x=np.float32(RED)), mean=(0.5,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ending",
     [
@@ -135,6 +137,7 @@ def test_the_confidence_is_the_networks_own(ending: str, tmp_path: Path) -> None
     assert_like_file(engine, file, np.float32(RED / 255))
 
 
+@pytest.mark.slow
 def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
     """A sigmoid with names of classes means labels.  Logits of labels need the option."""
     for ending, options in (("y = Sigmoid(z)", {}), ("y = Identity(z)", {"answer": "labels"})):
@@ -144,6 +147,7 @@ def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
         assert class_probabilities(engine.manifest, outputs) == pytest.approx([0.8, 0.9, 0.2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "name", "options"),
     [("y = Sigmoid(z)", "y", PLAIN), ("embedding = Identity(z)", "embedding", PLAIN), ("y = Identity(z)", "y", {})],
@@ -155,6 +159,7 @@ def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dic
     assert (manifest.answer, manifest.classes, manifest.origins["answer"]) == ("tensors", (), "not known")
 
 
+@pytest.mark.slow
 def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     """Labelled data need to know which head they are for."""
     body = f"{COLOURS}  a = MatMul(rgb, w)  first = MatMul(a, w)  b = MatMul(a, v)  c = Abs(b)  second = MatMul(c, w)"
@@ -170,6 +175,7 @@ def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     assert early < last == 1
 
 
+@pytest.mark.slow
 def test_keypoints_are_no_classes(tmp_path: Path) -> None:
     """The outputs of a pose model have the shape of a detector's.  Its metadata give the preprocessing all the same."""
     text = f"(float[1,3,32,32] x) => (float[1,56,21] y) {{ {COLOURS}  small = MatMul(rgb, w)  y = Add(small, rows) }}"

@@ -9,8 +9,9 @@ import pytest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.models.building.memory_use import loaded_bytes, main
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_loaded_variant_takes_memory(tiny_cache: Path) -> None:
     """The memory of a loaded variant is plausible."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())

@@ -23,7 +23,7 @@ from tests.runtime.models.small_networks import Skip, stripes
 FACTORY = f"{__name__}:skipping"
 VARIANTS = ("fp32", "lowres", "pruned+int8", "slim")
 
-pytestmark = pytest.mark.timeout(300)  # torch exports four networks, which takes seconds, or minutes on a busy host
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # torch exports four networks, which takes seconds, or minutes on a busy host
 
 
 def skipping(channels: int = 1, num_classes: int = 3, width: float = 1.0) -> nn.Module:
@@ -82,7 +82,6 @@ def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> Non
     assert (chain.arguments["num_classes"], chain.scale_pixels, chain.fit.epochs) == (3, False, 2)
 
 
-@pytest.mark.slow
 def test_every_variant_keeps_stages_and_exits(cache: Path) -> None:
     """All variants have the same cuts and exits, and compressed ones have fewer FLOPs."""
     directory = find_model("own", cache)
@@ -99,7 +98,6 @@ def test_every_variant_keeps_stages_and_exits(cache: Path) -> None:
     assert all(info.stored_bytes > 0 and len(info.exit_thresholds) == 1 for info in infos.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_every_variant_splits_transparently(cache: Path, variant: str) -> None:
     """For every variant, the two parts of each cut compute the same as the whole."""
@@ -113,7 +111,6 @@ def test_every_variant_splits_transparently(cache: Path, variant: str) -> None:
             np.testing.assert_allclose(parts, whole, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.slow
 def test_another_variant_takes_the_weights_that_are_there(cache: Path, spec: ModelSpec) -> None:
     """Adding a variant does not train the network again."""
     first = msgspec.structs.replace(spec, name="first", variants=("fp32",))

@@ -15,6 +15,8 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.models.datasets import digits, load_dataset
 from drlctl.runtime.models.datasets.splitting import SplitSpec
 
+pytestmark = pytest.mark.slow
+
 READ = """
 import hashlib, sys
 from drlctl.runtime.models.datasets import load_dataset

@@ -88,6 +88,7 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
         read_sound(tmp_path / "c.wav", (1, 4), RATE_HZ)
 
 
+@pytest.mark.slow
 def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
     """Classes are folders, as for pictures."""
     rng = np.random.default_rng(0)

@@ -88,6 +88,7 @@ def test_no_cut_is_larger_than_a_message() -> None:
         find_cuts(writer.model([writer.head(writer.conv("x"))], (1, CHANNELS, 2160, 3840)).graph)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("widths", [(3, 3, 3), (3, 5, 4)])
 def test_outputs_of_one_depth_or_of_several_shapes_are_one_answer(widths: tuple[int, ...]) -> None:
     """Three outputs, two of them from the same depth, are one exit, and every cut carries what they need."""

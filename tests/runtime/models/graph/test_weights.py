@@ -40,6 +40,7 @@ def graph(request: pytest.FixtureRequest) -> StagedGraph:
     return stage(chain_of_blocks(2, (1,), channels=CHANNELS)) if request.param == "fp32" else quantised()
 
 
+@pytest.mark.slow
 def test_detached_segments_give_the_same_bits(graph: StagedGraph) -> None:
     """A segment gives exactly the same results with separately stored weights."""
     thin, arrays = detach_weights(graph)

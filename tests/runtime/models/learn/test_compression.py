@@ -51,6 +51,7 @@ def test_forms_are_smaller_and_still_right(trained: Trained, form: str) -> None:
     assert shares[-1:] == ([] if form == "dense" else [1.0])
 
 
+@pytest.mark.slow
 def test_narrow_layer_needs_an_early_exit(trained: Trained) -> None:
     """A network without early exits has no place for a narrow layer."""
     with pytest.raises(InvalidConfig, match="--exits 1 or more"):

@@ -45,6 +45,7 @@ class TwoInputs(nn.Module):
         return {"logits": self.classify(second), "hidden": (first, second), "loss": None, "count": 3}
 
 
+@pytest.mark.slow
 def test_several_inputs_and_a_dictionary_have_names() -> None:
     """Keyword inputs and the entries of a dictionary are tensors with their names, and all of them are one answer at every cut."""
     torch.manual_seed(0)

@@ -17,6 +17,8 @@ from drlctl.runtime.models.networks.pixels import PixelInput
 from tests.runtime.models.graphs import run
 from tests.runtime.models.small_networks import SIDE, stripes
 
+pytestmark = pytest.mark.slow
+
 
 class Patches(nn.Module):
     """A small vision transformer, whose forward pass checks the size of the picture, as those of other packages do."""

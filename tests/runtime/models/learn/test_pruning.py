@@ -20,6 +20,7 @@ def network() -> nn.Module:
     return random_norms(add_exits(Residual(channels=32), picture(), at=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("importance", "share"), [("batch_norm", 0.7), ("l1", 0.5), ("l2", 0.3)])
 def test_work_is_cut_to_the_share_asked_for(importance: Importance, share: float) -> None:
     """The pruned network has at most the given share of the FLOPs, and the same outputs."""
@@ -97,6 +98,7 @@ class Reshaping(nn.Module):
         return [self.classify(rows.reshape(-1, 8 * 12 * 6))]
 
 
+@pytest.mark.slow
 def test_networks_that_cannot_be_pruned_say_so() -> None:
     """Networks without batch normalisation, or with constant shapes, are refused."""
     with pytest.raises(InvalidConfig, match="no batch normalisation"):

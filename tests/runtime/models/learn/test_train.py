@@ -32,6 +32,7 @@ def same(a: nn.Module, b: nn.Module) -> bool:
     return all(torch.equal(x, y) for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True))
 
 
+@pytest.mark.slow
 def test_every_exit_learns_and_progress_is_told() -> None:
     """Both exits learn to classify the stripes, and progress is reported."""
     shares: list[float] = []
@@ -42,6 +43,7 @@ def test_every_exit_learns_and_progress_is_told() -> None:
     assert shares == pytest.approx([step / 45 for step in range(1, 46)])
 
 
+@pytest.mark.slow
 def test_seed_decides_and_the_callers_state_is_kept() -> None:
     """Weights depend on the seed only, and the caller's random state and threads stay the same."""
     threads = torch.get_num_threads()
@@ -87,6 +89,7 @@ class _AsList(nn.Module):
         return [self.network(x)]
 
 
+@pytest.mark.slow
 def test_student_imitates_at_every_exit() -> None:
     """With distillation only, the student learns at both exits, even from wrong labels."""
     teacher = untrained()

@@ -58,6 +58,7 @@ def test_enlarging_keeps_flat_areas() -> None:
     assert [sorted(set(image.ravel().tolist())) for image in enlarge(scans)] == [[255], [128], [0]]
 
 
+@pytest.mark.slow
 def test_training_is_seeded_and_polite(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
     """Weights depend on the seed only, and the caller's random state stays the same."""
     torch.manual_seed(5)
@@ -72,6 +73,7 @@ def test_training_is_seeded_and_polite(splits: dict[str, Examples], tiny_spec: M
     assert not torch.equal(next(first.parameters()), next(other.parameters()))
 
 
+@pytest.mark.slow
 def test_every_exit_learns(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
     """After a few epochs, every exit is better than chance."""
     told: list[float] = []

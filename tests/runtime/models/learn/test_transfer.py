@@ -86,6 +86,7 @@ def test_network_without_logits_is_refused() -> None:
         replace_head(nn.Conv2d(1, 4, 3), picture().to(torch.float32), 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_exits", [0, 2])
 def test_training_of_the_other_layers(num_exits: int) -> None:
     """The frozen layers run in ONNX Runtime: outputs are the same, exits before and after the border learn, and frozen layers stay."""
@@ -150,6 +151,7 @@ def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monk
     assert min(variant.accuracy["test"][-1] for variant in manifest.variants.values()) > 0.8
 
 
+@pytest.mark.slow
 def test_options_of_trained_networks_need_one(photographs: Path) -> None:
     """Freezing is refused for a network that is trained from scratch."""
     with pytest.raises(InvalidConfig, match="--freeze needs --weights"):

@@ -59,6 +59,7 @@ def test_symmetric_and_bounded(x: np.ndarray, seed: int) -> None:
     assert value == pytest.approx(distance_correlation(y, x), abs=1e-9)
 
 
+@pytest.mark.slow
 def test_independent_samples_leak_little() -> None:
     """The value for many independent samples is near 0."""
     rng = np.random.default_rng(1)

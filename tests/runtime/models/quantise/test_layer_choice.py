@@ -12,6 +12,8 @@ from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.quantise.quantisation import quantise
 from tests.runtime.models.graphs import run
 
+pytestmark = pytest.mark.slow
+
 CHANNELS, SIDE = 32, 32
 EXAMPLES = [[image] for image in np.random.default_rng(0).normal(size=(8, 1, 3, SIDE, SIDE)).astype(np.float32)]
 

@@ -72,6 +72,7 @@ def _error(model: onnx.ModelProto, reference: onnx.ModelProto) -> float:
     return float(np.abs(got - expected).mean() / (expected - expected.mean(0)).std())
 
 
+@pytest.mark.slow
 def test_large_channel_does_not_take_the_precision_of_others(fp32: StagedGraph) -> None:
     """With one scale for all channels and no factors, the error is 17 %."""
     assert _error(quantise(fp32.model, examples(32, 1)), fp32.model) < 0.08

@@ -84,6 +84,7 @@ def test_keys_follow_the_specification(tiny_spec: ModelSpec) -> None:
     assert weights_key(tiny_spec) != weights_key(DIGITS) == weights_key(other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", ["", '{"text_sha256": "0", "sources": {}}', None])
 def test_the_key_does_not_depend_on_what_is_kept(kept: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A damaged or outdated cache of parsed sources does not change the keys."""

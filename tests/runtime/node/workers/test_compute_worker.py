@@ -139,6 +139,7 @@ def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, model_dir: Pa
     assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (0.25 + 0.75 * 3)
 
 
+@pytest.mark.slow
 def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: threading.Event, model_dir: Path) -> None:
     """A batch can run in the caller's thread if earlier batches of its size were fast."""
     run_until_quick(worker, model_dir)

@@ -459,6 +459,7 @@ class World:
 ACTIONS = ("work", "computed", "result", "failure", "undelivered", "again", "report", "tick")
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(st.tuples(st.sampled_from(ACTIONS), st.integers(0, 20), st.sampled_from((0.0, 0.01, 0.3))), max_size=40))
 def test_every_request_ends_once(steps: list[tuple[str, int, float]]) -> None:

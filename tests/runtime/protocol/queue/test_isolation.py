@@ -17,6 +17,8 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from tests.runtime.queue_simulation import KEY, Arrival, Fate, busy_fraction, percentile_s, poisson, simulate
 
+pytestmark = pytest.mark.slow
+
 SHARE = 0.5
 QUIET_S = 0.010
 

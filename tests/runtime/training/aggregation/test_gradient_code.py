@@ -43,6 +43,7 @@ def test_too_few_answers_are_refused() -> None:
         decode([update("a", np.zeros(1, np.float32))] * 2, (0, 1), encoding(4, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tolerated", [1, 2])
 def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
     """Clients and server of a job with one step on all examples: for every choice of missing clients, the new weights are those of one

@@ -16,6 +16,8 @@ from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
 from tests.runtime.training.wires import Wires, make_job, wires
 
+pytestmark = pytest.mark.slow
+
 
 def pooled(job: FitJob) -> Examples:
     """The examples of all clients, in their order."""

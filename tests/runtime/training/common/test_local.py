@@ -37,6 +37,7 @@ def drawn_examples(num: int = 50) -> Examples:
     return Examples(images=images.astype(np.float32), labels=labels)
 
 
+@pytest.mark.slow
 def test_timing_a_step_takes_time_and_leaves_no_trace() -> None:
     """Weights, running statistics, counters and later training are bit-identical."""
     networks = small_network(), small_network()

@@ -27,6 +27,7 @@ def drawn(size: int, seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
+@pytest.mark.slow
 @by_name
 @settings(max_examples=15)
 @given(vector=VECTORS, seed=st.integers(0, 99))
@@ -68,6 +69,7 @@ def test_a_saved_state_goes_on_as_the_original(name: str) -> None:
     assert restored.round_number == 3
 
 
+@pytest.mark.slow
 @by_name
 @settings(max_examples=25)
 @given(data=st.data(), size=st.integers(0, 300))

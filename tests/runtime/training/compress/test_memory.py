@@ -13,6 +13,7 @@ from drlctl.runtime.training.compress.dgc import FINAL_DENSITY, WARM_UP_DENSITIE
 from drlctl.runtime.training.compress.quantisers import Qsgd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in COMPRESSORS if name.endswith("+ef")])
 @settings(max_examples=20)
 @given(seed=st.integers(0, 2**32 - 1), rounds=st.integers(1, 8))

@@ -21,6 +21,7 @@ def compressed_once(operator: Operator, vector: np.ndarray, seed: int = 0) -> np
     return operator.decode(operator.encode(vector, np.random.default_rng(seed)), vector.size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operator", [Qsgd(2, 16), Qsgd(4, 16), Qsgd(8, 16), RandomK(0.25)])
 def test_unbiased_operators_are_right_on_average(operator: Operator) -> None:
     """The mean of 1500 draws is within five standard errors of each element."""
@@ -30,6 +31,7 @@ def test_unbiased_operators_are_right_on_average(operator: Operator) -> None:
     assert (np.abs(draws.mean(axis=0) - vector) < 5 * standard_error).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "num_levels"), [(2, 1), (4, 7), (8, 127)])
 @settings(max_examples=30)
 @given(vector=VECTORS)

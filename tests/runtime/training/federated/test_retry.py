@@ -81,6 +81,7 @@ def test_slow_links_are_not_filled_with_copies() -> None:
     assert [record.down_bytes[0] for record in report.records[2:]] == 4 * [min(record.down_bytes[0] for record in report.records)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["gossip", "local"])
 def test_peers_are_given_their_first_weights_once_and_not_each_second(architecture: str) -> None:
     """A peer restarted after its first report gets weights at once."""

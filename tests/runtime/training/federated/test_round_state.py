@@ -110,6 +110,7 @@ OFFERS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=80)
 @given(OFFERS)
 def test_whatever_arrives_each_offer_is_accepted_once_or_counted_once(offers: list[tuple[str, int, float, float, bool]]) -> None:

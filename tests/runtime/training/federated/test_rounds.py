@@ -280,6 +280,7 @@ def test_a_root_goes_on_from_its_last_round(tmp_path: Path) -> None:
     np.testing.assert_allclose(world.trajectory[-1][1], fedavg_by_hand(6, 1, 2)[-1], rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("began_s", [5000.0, 5003.7])
 def test_the_seed_says_who_is_drawn(began_s: float, tmp_path: Path) -> None:
     """The sample does not depend on the host's clock or on restarts, but a repeated round draws other clients."""

@@ -72,6 +72,7 @@ def test_work_between_two_reports_is_reported_with_the_next() -> None:
     assert [record.device_joules for record in records] == pytest.approx([0.4, 0.4])
 
 
+@pytest.mark.slow
 def test_each_client_is_trained_as_if_it_were_alone(tmp_path: Path) -> None:
     """Its saved weights equal those of a trainer with its examples. The record has the mean accuracy."""
     given = make_job("local", 2, folder=str(tmp_path))

@@ -91,6 +91,7 @@ def test_with_its_root_at_the_edge_nothing_crosses_the_wan() -> None:
     assert min(record.up_bytes[0] - record.masking.up_bytes, record.down_bytes[0] - record.masking.down_bytes) > 4 * 12
 
 
+@pytest.mark.slow
 def test_the_root_never_holds_a_plain_update() -> None:
     """The masked updates look uniform and differ from the plain ones in every element."""
     world = play(masked_job(rounds=150))
@@ -107,6 +108,7 @@ def test_the_root_never_holds_a_plain_update() -> None:
     assert ones == pytest.approx(0.5, abs=5 * 0.5 / np.sqrt(np.stack(bits).size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", UP + DOWN)
 def test_a_client_that_is_lost_at_any_step_is_survived(step: type[Any]) -> None:
     """One kind of its messages never arrives. The sum of the others is correct, and it counts as missing only if its masked update was
@@ -154,6 +156,7 @@ def test_a_client_masks_for_no_threshold_below_three() -> None:
         Masking(number=1, num_clients=3, threshold=2, weight=1.0)
 
 
+@pytest.mark.slow
 def test_messages_that_come_twice_or_late_change_nothing() -> None:
     """Every message is delivered again, at once and after two seconds. The weights and the number of rounds are the same."""
     world = flat_world(masked_job())
@@ -171,6 +174,7 @@ def test_messages_that_come_twice_or_late_change_nothing() -> None:
     assert len(world.trajectory) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", [0.035, 0.075, 0.11, 0.2])
 def test_a_client_killed_in_a_round_and_started_again_takes_part_in_the_next(at_s: float) -> None:
     """During key exchange, sharing or local steps. The others finish the round without it."""

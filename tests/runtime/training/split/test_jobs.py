@@ -16,6 +16,8 @@ from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
 from tests.runtime.training.wires import Fate, Wires, make_job, wires
 
+pytestmark = pytest.mark.slow
+
 
 def trained(job: FitJob, fate: Fate = lambda source, target, message: 1) -> tuple[Wires, tuple[RoundRecord, ...]]:
     """Nodes and records of a finished job."""

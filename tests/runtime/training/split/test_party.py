@@ -65,6 +65,7 @@ def take_step(parties: list[Party]) -> float:
     return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cuts", [cuts for count in (1, 2) for cuts in combinations(range(1, 6), count)])
 def test_gradients_and_steps_are_the_whole_networks(cuts: tuple[int, ...]) -> None:
     """For every cut and pair of cuts: the loss, and the weights after three steps."""

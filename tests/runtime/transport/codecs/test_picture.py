@@ -58,6 +58,7 @@ def test_names() -> None:
             find_codec(name)
 
 
+@pytest.mark.slow
 def test_a_frame_with_more_pixels_than_announced_is_refused() -> None:
     """A small frame cannot make a node decode a large picture."""
     content = io.BytesIO()
