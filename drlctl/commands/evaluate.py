@@ -102,7 +102,6 @@ def command(
     from drlctl.runtime.extras import require
     from drlctl.system.remote import find_nodes
     from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair, with_evaluation
-    from drlctl.workflows.comparison.own_policies import import_policies
     from drlctl.workflows.comparison.policies import bundled_model
     from drlctl.workflows.comparison.simulation import evaluate_simulated, simulated_pair
     from drlctl.workflows.profiles.profiling import ensure_pair
@@ -120,7 +119,6 @@ def command(
                 *pair,
                 bundle=bundles[0] if bundles else None,
                 names=names,
-                own=import_policies(names),
                 reference=reference,
                 root=out,
                 name=name,

@@ -1,4 +1,4 @@
-"""`drlctl demo` as a function of seven steps: build, start, measure, train, simulate, check live, report.
+"""`drlctl demo` as a function of six steps: build, measure, train, simulate, check live, report.
 
 `run_demo` passes the result of each step to the next ones.  Every process that it starts is stopped, also after an error.
 """
@@ -33,17 +33,14 @@ from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.files import write_json
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.workflows.comparison.evaluation import episode_progress
 from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
-from drlctl.workflows.profiles.job_profiling import job_lines
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 from drlctl.workflows.training.progress import training_progress
 
-NUM_STEPS = 7
+NUM_STEPS = 6
 NUM_EPISODES = {"vectorised": 500, "event-driven": 50}
 """Simulator -> the number of its episodes that give the verdict.  In `congested`, 500 show a saving of 1 %."""
 LEFT_OUT = ("generalist", "queue-price")
@@ -111,9 +108,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else NUM_EPISODES[simulator_for(scenario, ())]))
     folder = create_run(root, for_evaluation(scenario), command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=name)
     build_model(steps, scenario)
-    with contextlib.ExitStack() as stack:
-        nodes = start_nodes(steps, scenario, stack)
-        profile = measure(steps, scenario, nodes, folder)
+    profile = measure(steps, scenario, folder)
     evaluated, bundle, simulated = learn_and_simulate(steps, scenario, profile, seed, seeds, folder)
     summary = summarise(folder.load_info(), evaluated, simulated.results, simulator=simulated.simulator)
     write_json(folder.summary, summary)
@@ -131,38 +126,18 @@ def build_model(steps: Steps, scenario: Scenario) -> None:
     """Build a network with early exits in several variants, or find it in the cache."""
     with steps.step("model", f"build the model {scenario.model}, unless it is in the cache") as line:
         manifest = load_manifest(ensure_model(scenario.model, progress=line))
-    exits = ", ".join(f"after {end} stages" for end in manifest.exit_ends)
-    note(f"      {manifest.num_stages} stages, exits {exits}; accuracy on the test split:")
     for name, variant in sorted(manifest.variants.items()):
-        accuracy = "  ".join(f"exit {exit} {share:.1%}" for exit, share in enumerate(variant.accuracy[SPLIT]))
-        note(f"      {name:<5} accuracy {accuracy}   {variant.size_bytes / 1e6:.2f} MB")
+        note(f"      {name}: accuracy of its exits {', '.join(f'{share:.1%}' for share in variant.accuracy[SPLIT])}")
 
 
-def start_nodes(steps: Steps, scenario: Scenario, stack: contextlib.ExitStack) -> RunningNodes:
-    """Start device, edge and cloud as processes."""
-    with steps.step("nodes", "start device, edge and cloud"):
-        nodes = stack.enter_context(started_nodes(scenario))
-        note("      " + ", ".join(f"{tier} {address}" for tier, address in nodes.addresses.items()))
-    return nodes
-
-
-def measure(steps: Steps, scenario: Scenario, nodes: RunningNodes, folder: RunFolder) -> Profile:
+def measure(steps: Steps, scenario: Scenario, folder: RunFolder) -> Profile:
     """Measure each stage of each variant on each tier, and calibrate the simulator on live requests."""
-    with steps.step("profile", "measure the model on them") as line:
+    with steps.step("profile", "start device, edge and cloud, and measure the model on them") as line, started_nodes(scenario) as nodes:
         profile, residuals = profile_nodes(scenario, nodes, line)
         save_profile(profile, folder.profile)
-    for variant, info in sorted(profile.variants.items()):
-        whole_ms = "  ".join(f"{tier} {(sum(seconds) + info.head_s[tier][-1]) * 1e3:.1f} ms" for tier, seconds in info.stage_s.items())
-        note(f"      {variant:<5} full model {whole_ms}   bytes at the cuts {', '.join(str(size) for size in info.cut_bytes)}")
-    for name, link in (("uplink", profile.uplink), ("wan", profile.wan)):
-        note(f"      {name} {link.rate_bytes_per_s * 8e-6:.2f} Mbit/s, {link.delay_s * 1e3:.1f} ms one way")
-    memory = ", ".join(f"{tier} {size / 1e6:.0f} MB" for tier, size in profile.memory_bytes.items())
-    note(f"      memory {memory}; profile: {folder.profile}")
-    note(f"      median error of the calibrated simulator: {residuals.median_abs_fraction:.1%} over {residuals.num_requests} requests")
-    for text in job_lines(profile.job) if profile.job is not None else ():
+    error = f"median error of the calibrated simulator: {residuals.median_abs_fraction:.1%} over {residuals.num_requests} requests"
+    for text in (error, *residuals.busy_notice(), *profile.steal_notice()):
         note(f"      {text}")
-    for notice in (*residuals.busy_notice(), *profile.steal_notice()):
-        note(f"      {notice}")
     return profile
 
 
@@ -200,4 +175,4 @@ def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path
         live_matchup(scenario, profile, names, bundle) as matchup,
     ):
         check = create_run(folder.path, scenario, command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=folder.live.name)
-        return compare(msgspec.structs.replace(matchup, make_simulator=None), check, episode_progress(line))
+        return compare(msgspec.structs.replace(matchup, make_simulator=None), check, line)

@@ -1,13 +1,12 @@
 """Records: a file with one line of JSON per request and policy, the source of all figures of a report.
 
-Whole lines are appended.  A killed process leaves at most one incomplete line, the last one.  Reading skips it with a warning, and
-opening the file for appending removes it.
+Whole lines are appended.  A killed process leaves at most one incomplete line, the last one.  Reading skips it with a warning.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Literal, Self
 
@@ -116,11 +115,9 @@ class RecordWriter:
     """Appends records to a file and flushes each as a whole line."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file for appending, without an incomplete last line.  Raises OSError."""
+        """Begin a new file.  Raises OSError."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        if path.exists():
-            _heal(path)
-        self._file = path.open("ab")
+        self._file = path.open("wb")
 
     def write(self, records: Iterable[Record]) -> None:
         """Append records.  Raises OSError, for example on a full disk; earlier records stay readable."""
@@ -128,15 +125,11 @@ class RecordWriter:
             self._file.write(_ENCODER.encode(record) + b"\n")
             self._file.flush()
 
-    def close(self) -> None:
-        """Close the file; may be called twice."""
-        self._file.close()
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self.close()
+        self._file.close()
 
 
 def read_records(path: Path) -> list[Record]:
@@ -145,34 +138,15 @@ def read_records(path: Path) -> list[Record]:
     An incomplete last line is skipped with a warning.  Raises InvalidInput for any other invalid line.
     """
     try:
-        return list(_iterate(path))
+        lines = path.read_bytes().splitlines(keepends=True)
     except OSError as exc:
         raise InvalidInput(f"cannot read records {path}: {exc.strerror}") from exc
-
-
-def _iterate(path: Path) -> Iterator[Record]:
-    with path.open("rb") as lines:
-        for number, line in enumerate(lines, start=1):
-            try:
-                yield _DECODER.decode(line)
-            except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as exc:
-                if not line.endswith(b"\n"):
-                    logger.warning("%s:%d: skipped an incomplete last line; the writer was interrupted", path, number)
-                    return
-                raise InvalidInput(f"{path}:{number}: not a record: {exc}") from exc
-
-
-def _heal(path: Path) -> None:
-    """Make the file end with a whole line."""
-    with path.open("rb+") as file:
-        data = file.read()
-        if not data or data.endswith(b"\n"):
-            return
-        start = data.rfind(b"\n") + 1
+    records = []
+    for number, line in enumerate(lines, start=1):
         try:
-            _DECODER.decode(data[start:])
-        except (msgspec.MsgspecError, UnicodeDecodeError, ValueError):
-            logger.warning("%s: removed an incomplete last line of %d bytes", path, len(data) - start)
-            file.truncate(start)
-        else:
-            file.write(b"\n")
+            records.append(_DECODER.decode(line))
+        except (msgspec.MsgspecError, ValueError) as exc:
+            if number < len(lines) or line.endswith(b"\n"):
+                raise InvalidInput(f"{path}:{number}: not a record: {exc}") from exc
+            logger.warning("%s:%d: skipped an incomplete last line; the writer was interrupted", path, number)
+    return records

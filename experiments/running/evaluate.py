@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple, Self
 
 import msgspec
 
 from drlctl.agents.policy import Policy
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.system import SharedSystem, Step, System
+from drlctl.envs.system import SharedSystem, System
 from drlctl.experiments.results.records import Record, RecordWriter, SystemKind
 from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import EvaluatedPolicy, Observer, run_side_by_side
+from drlctl.experiments.running.rollout import EvaluatedPolicy, run_side_by_side
 from drlctl.runtime.errors import DrlctlError, InvalidInput
 from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
+from drlctl.runtime.progress import Progress, between, silent
 
 logger = logging.getLogger(__name__)
 
@@ -32,26 +32,6 @@ class EpisodeFailure(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     error: str
-
-
-class EpisodeProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of an evaluation."""
-
-    system: SystemKind
-    policy: str
-    seed: int
-    episode: int
-    """Index of the running episode, from 0."""
-    num_episodes: int
-    num_ended: int
-    """Requests of this episode that have ended."""
-    num_requests: int
-    repeated: bool = False
-    """Whether this is a second attempt, because of steal time in the first."""
-
-
-ShowEpisode = Callable[[EpisodeProgress], None]
-"""Called after each step of an evaluation."""
 
 
 class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,23 +80,40 @@ class EpisodeRunner:
     ) -> None:
         """`scenario` comes from `for_evaluation`.  Raises what `make_system` raises."""
         self.system_kind = system_kind
-        self.num_requests = scenario.workload.num_requests
+        self._num_requests = scenario.workload.num_requests
         self._annotator = Annotator(run, scenario, system_kind, sources or RecordSources())
-        self._fallback, self._make_system = fallback, make_system
+        self._fallback = fallback
+        self._make_system = make_system
         self._system: System | None = make_system()
         self._broken: Exception | None = None
 
-    def run(self, name: str, policy: EvaluatedPolicy, seeds: Sequence[int], observers: Sequence[Observer] = ()) -> list[Record]:
-        """Run one episode per seed at the same time.  Returns records with the policy `name`.  Raises what system and policy raise."""
-        episodes = run_side_by_side(self._running(), policy, seeds, observers, num_requests=self.num_requests, fallback=self._fallback)
-        return [record for episode in episodes for record in self._annotator.records(msgspec.structs.replace(episode, policy=name))]
+    def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
+        """Run the episodes of a turn.  Returns their records, or the error if they failed.  `awake`: see `Record.kept_awake`."""
+        text = f"{self.system_kind}: {turn.name}, seed {turn.seeds[0]}{note}"
+        meter = StealMeter()
+        try:
+            episodes = run_side_by_side(
+                self._running(),
+                turn.policy,
+                turn.seeds,
+                num_requests=self._num_requests,
+                fallback=self._fallback,
+                count=lambda num_ended: progress(text, num_ended / self._num_requests),
+            )
+            records = [record for episode in episodes for record in self._annotator.records(episode)]
+        except Exception as exc:  # systems and policies may raise anything; the other episodes go on
+            logger.warning("%s, seeds %s: episode failed: %s", turn.name, turn.seeds, exc, exc_info=not isinstance(exc, DrlctlError))
+            self._discard()
+            return f"{type(exc).__name__}: {exc}"
+        steal = meter.fraction() if self.system_kind == "live" else None
+        return [msgspec.structs.replace(record, policy=turn.name, host_steal=steal, kept_awake=awake) for record in records]
 
     @property
     def num_devices(self) -> int:
         """Number of episodes that can run at the same time."""
         return 1 + len(self._system.other_devices) if isinstance(self._system, SharedSystem) else 1
 
-    def discard(self) -> None:
+    def _discard(self) -> None:
         """Close the running system, if there is one.  An error in closing it is logged."""
         system, self._system = self._system, None
         try:
@@ -126,7 +123,7 @@ class EpisodeRunner:
             logger.warning("a failed system could not be closed", exc_info=True)
 
     def _running(self) -> System:
-        """The running system, or a new one after `discard`.  If a start fails, all later calls raise the same error."""
+        """The running system, or a new one after `_discard`.  If a start fails, all later calls raise the same error."""
         if self._broken is not None:
             raise self._broken
         if self._system is None:
@@ -167,7 +164,7 @@ def evaluate(
     sources: RecordSources | None = None,
     fallback: Policy | None = None,
     writer: RecordWriter | None = None,
-    progress: ShowEpisode | None = None,
+    progress: Progress = silent,
 ) -> Evaluation:
     """Run `scenario`, which comes from `for_evaluation`, once per policy and seed, as `run_turns` does.
 
@@ -190,7 +187,7 @@ def run_turns(
     max_repeats: int = 0,
     keep_awake: bool | None = False,
     writer: RecordWriter | None = None,
-    progress: ShowEpisode | None = None,
+    progress: Progress = silent,
 ) -> Evaluation:
     """Run episodes one after another, on one runner or several, and write the records of each at its end.
 
@@ -202,88 +199,40 @@ def run_turns(
     After a failed episode, the runner's system is closed and the next episode starts a new one, because its state is unknown.  If no
     system can be started, all other episodes of that runner fail too.  Raises the writer's OSError.
     """
-    live = any(turn.runner.system_kind == "live" for turn in turns)
-    with kept_awake(keep_awake if live else False) as awake:
-        return _run_turns(turns, max_repeats, _TurnRunner(len(turns), writer, progress, awake))
+    records: list[Record] = []
+    failures: list[EpisodeFailure] = []
+    disturbed: list[tuple[Turn, list[Record]]] = []
 
+    def keep(found: list[Record]) -> None:
+        records.extend(found)
+        if writer is not None:
+            writer.write(found)
 
-def _run_turns(turns: Sequence[Turn], max_repeats: int, turn_runner: _TurnRunner) -> Evaluation:
-    disturbed: list[_EndedTurn] = []
-    try:
-        for turn in turns:
-            ended = turn_runner.run(turn)
-            if ended is not None and max_repeats and is_disturbed(ended.host_steal):
-                disturbed.append(ended)
-            elif ended is not None:
-                turn_runner.keep(ended)
-        disturbed.sort(key=lambda ended: ended.host_steal or 0.0)
-        for _ in range(min(max_repeats, len(disturbed))):
-            first = disturbed[-1]
-            again = turn_runner.run(first.turn, repeated=True)
-            disturbed.pop()
-            turn_runner.keep(first if again is None else _less_disturbed(first, again))
-    finally:
-        for ended in disturbed:
-            turn_runner.keep(ended)
-    return Evaluation(records=tuple(turn_runner.records), failures=tuple(turn_runner.failures))
-
-
-class _EndedTurn(NamedTuple):
-    """An episode that ended without an error."""
-
-    turn: Turn
-    records: list[Record]
-    host_steal: float | None
-    """Steal time as a share of processor time; None for a simulated episode, or if the system does not report it."""
-
-
-def _less_disturbed(first: _EndedTurn, again: _EndedTurn) -> _EndedTurn:
-    better = again if (again.host_steal or 0.0) < (first.host_steal or 0.0) else first
-    return better._replace(records=[msgspec.structs.replace(record, attempts=2) for record in better.records])
-
-
-class _TurnRunner:
-    """Runs turns and collects their records and failures."""
-
-    def __init__(self, num_episodes: int, writer: RecordWriter | None, report: ShowEpisode | None, kept_awake: bool) -> None:
-        self.records: list[Record] = []
-        self.failures: list[EpisodeFailure] = []
-        self._num_episodes, self._writer, self._report, self._kept_awake = num_episodes, writer, report, kept_awake
-        self._next = 0
-
-    def run(self, turn: Turn, *, repeated: bool = False) -> _EndedTurn | None:
-        """Run one episode; None if it failed.  A failed second attempt is not reported, because the first one counts."""
-        runner, name, policy, seeds = turn
-        start = EpisodeProgress(
-            system=runner.system_kind,
-            policy=name,
-            seed=seeds[0],
-            episode=self._next,
-            num_episodes=max(self._num_episodes, self._next + 1),
-            num_ended=0,
-            num_requests=runner.num_requests,
-            repeated=repeated,
-        )
-        self._next += 1
-        meter = StealMeter()
+    with kept_awake(keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False) as awake:
         try:
-            records = runner.run(name, policy, seeds, [partial(_report_step, self._report, start)] if self._report is not None else [])
-        except Exception as exc:  # systems and policies may raise anything; the other episodes go on
-            logger.warning("%s, seeds %s: episode failed: %s", name, seeds, exc, exc_info=not isinstance(exc, DrlctlError))
-            if not repeated:
-                self.failures += [EpisodeFailure(policy=name, seed=seed, error=f"{type(exc).__name__}: {exc}") for seed in seeds]
-            runner.discard()
-            return None
-        steal = meter.fraction() if runner.system_kind == "live" else None
-        marked = [msgspec.structs.replace(record, host_steal=steal, kept_awake=self._kept_awake) for record in records]
-        return _EndedTurn(turn, marked, steal)
+            for index, turn in enumerate(turns):
+                first = turn.runner.run(turn, between(progress, index / len(turns), (index + 1) / len(turns)), awake=awake)
+                if isinstance(first, str):
+                    failures += [EpisodeFailure(policy=turn.name, seed=seed, error=first) for seed in turn.seeds]
+                elif max_repeats and is_disturbed(_steal(first)):
+                    disturbed.append((turn, first))
+                else:
+                    keep(first)
+            disturbed.sort(key=lambda pair: _steal(pair[1]))
+            for _ in range(min(max_repeats, len(disturbed))):
+                turn, first = disturbed[-1]
+                again = turn.runner.run(turn, between(progress, 1.0, 1.0), awake=awake, note=", repeated because of steal time")
+                disturbed.pop()
+                keep(first if isinstance(again, str) else _less_disturbed(first, again))
+        finally:
+            for _, first in disturbed:
+                keep(first)
+    return Evaluation(records=tuple(records), failures=tuple(failures))
 
-    def keep(self, ended: _EndedTurn) -> None:
-        """Collect and write the records of an episode."""
-        self.records += ended.records
-        if self._writer is not None:
-            self._writer.write(ended.records)
+
+def _steal(records: Sequence[Record]) -> float:
+    return records[0].host_steal or 0.0
 
 
-def _report_step(report: ShowEpisode, start: EpisodeProgress, step: Step, num_ended: int) -> None:
-    report(msgspec.structs.replace(start, num_ended=num_ended))
+def _less_disturbed(first: list[Record], again: list[Record]) -> list[Record]:
+    return [msgspec.structs.replace(record, attempts=2) for record in min(first, again, key=_steal)]

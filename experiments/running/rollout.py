@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, runtime_checkable
 
@@ -53,13 +53,6 @@ class HostedSystem(Protocol):
         """As `System.close`."""
 
 
-class Observer(Protocol):
-    """Follows an episode, for example to show progress."""
-
-    def __call__(self, step: Step, num_ended: int) -> None:
-        """Called after each step; `num_ended` is the number of outcomes so far."""
-
-
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
     """A decision taken in this process, with its observation and its computing time."""
 
@@ -79,7 +72,6 @@ class Episode(msgspec.Struct, frozen=True, kw_only=True):
     """In the order they ended."""
     choices: dict[int, Choice]
     """By request id; empty for a remote policy."""
-    wall_s: float
     tau: TauSpec | None = None
     """The rule for tau of the training job, if the policy did not decide it."""
     job: JobReport | None = None
@@ -90,19 +82,18 @@ def run_episode(
     system: System,
     policy: EvaluatedPolicy,
     seed: int,
-    observers: Sequence[Observer] = (),
     *,
     num_requests: int | None = None,
     fallback: Policy | None = None,
+    count: Callable[[int], None] | None = None,
 ) -> Episode:
     """Run one episode.
 
-    `fallback` decides when `policy` raises NoDecision.
+    `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
     Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, InvalidInput for a remote
     policy on a system that does not support one, and what system and policy raise.
     """
-    started_s = time.perf_counter()
-    name, tau = policy.name, policy.tau if isinstance(policy, WithTau) else None
+    tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, Choice] = {}
@@ -112,8 +103,8 @@ def run_episode(
         if isinstance(decider, LearningPolicy):
             for outcome in step.outcomes:
                 decider.observe(outcome)
-        for observe in observers:
-            observe(step, len(outcomes))
+        if count is not None:
+            count(len(outcomes))
         if step.observation is not None:
             choice = _choose(decider, fallback, step.observation)
             choices[choice.observation.request_id] = choice
@@ -123,26 +114,23 @@ def run_episode(
         else:
             step = None
     if num_requests is not None and len(outcomes) != num_requests:
-        raise SystemFailure(f"{name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}")
-    wall_s = time.perf_counter() - started_s
+        raise SystemFailure(f"{policy.name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}")
     report = system.job_report() if isinstance(system, TrainingSystem) else None
-    return Episode(
-        policy=name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, wall_s=wall_s, tau=tau, job=report
-    )  # fmt: skip
+    return Episode(policy=policy.name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, tau=tau, job=report)
 
 
 def run_side_by_side(
     system: System,
     policy: EvaluatedPolicy,
     seeds: Sequence[int],
-    observers: Sequence[Observer] = (),
     *,
     num_requests: int | None = None,
     fallback: Policy | None = None,
+    count: Callable[[int], None] | None = None,
 ) -> list[Episode]:
     """Run one episode per seed at the same time, each on its own device, with the same policy.
 
-    `system` runs the first seed, which `observers` follow; the devices beside it run the others (SharedSystem).
+    `system` runs the first seed, which `count` follows; the devices beside it run the others (SharedSystem).
     Returns and raises as `run_episode`.  An error in one episode is raised after the others have ended.
     Raises InvalidInput for more seeds than devices.
     """
@@ -152,8 +140,7 @@ def run_side_by_side(
 
     def run_one(index: int) -> Episode:
         own, spare = (policy, fallback) if index == 0 else copy.deepcopy((policy, fallback))  # policies reuse arrays
-        seen = observers if index == 0 else ()
-        return run_episode(devices[index], own, seeds[index], seen, num_requests=num_requests, fallback=spare)
+        return run_episode(devices[index], own, seeds[index], num_requests=num_requests, fallback=spare, count=None if index else count)
 
     if len(seeds) == 1:
         return [run_one(0)]

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from types import MappingProxyType
 
 import msgspec
 
-from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import EpisodeProgress, ShowEpisode, for_evaluation
+from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
@@ -31,7 +29,6 @@ def evaluate_live(
     *,
     bundle: Path | None,
     names: Sequence[str] = (),
-    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
     reference: str | None = None,
     root: Path,
     name: str | None = None,
@@ -40,7 +37,7 @@ def evaluate_live(
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names` (default: `default_names`) and the bundle.
 
-    `own`: heuristics of the user, by name; `nodes`: see `live_matchup`.
+    `nodes`: see `live_matchup`.
     `reference`: the policy with which the others are compared; by default the bundle's, else the first of `names`, else greedy.
     Raises what `live_matchup`, `create_run` and `compare` raise.
     """
@@ -53,7 +50,7 @@ def evaluate_live(
     preferred = [LEARNED, *names, "greedy"]
     names = names or default_names(evaluated)
     against = reference_policy([*names, learned] if learned else names, reference, preferred)
-    with live_matchup(evaluated, profile, names, bundle, own, nodes) as matchup:
+    with live_matchup(evaluated, profile, names, bundle, nodes) as matchup:
         folder = create_run(
             root,
             evaluated,
@@ -65,7 +62,7 @@ def evaluate_live(
             nodes=nodes.notices if nodes is not None else (),
         )
         save_profile(profile, folder.profile)
-        return folder, compare(matchup, folder, episode_progress(progress))
+        return folder, compare(matchup, folder, progress)
 
 
 def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
@@ -85,14 +82,3 @@ def with_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int 
         scenario.evaluation, seeds=tuple(seeds) or scenario.evaluation.seeds, num_requests=num_requests or scenario.evaluation.num_requests
     )
     return msgspec.structs.replace(scenario, evaluation=evaluation)
-
-
-def episode_progress(line: Progress) -> ShowEpisode:
-    """The progress of an evaluation: first of the live episodes, then of the same ones in the simulator."""
-
-    def show(state: EpisodeProgress) -> None:
-        again = ", repeated because of steal time" if state.repeated else ""
-        share = (state.episode + state.num_ended / max(state.num_requests, 1)) / state.num_episodes
-        line(f"{state.system}: {state.policy}, seed {state.seed}{again}", share)
-
-    return show

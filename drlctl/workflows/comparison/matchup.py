@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
 
-from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
+from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.hardware import hardware_of
@@ -34,6 +33,7 @@ from drlctl.serving.controller.served import served_bundle
 from drlctl.serving.fallback import save_cost_model
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.system.remote import RemoteNodes
+from drlctl.workflows.comparison.own_policies import import_policies
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
 
 CHOICE_SEEDS = range(600_000, 600_064)
@@ -42,26 +42,19 @@ CHOICE_SEEDS = range(600_000, 600_064)
 
 @contextlib.contextmanager
 def live_matchup(
-    scenario: Scenario,
-    profile: Profile,
-    names: Sequence[str],
-    bundle_path: Path | None,
-    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
-    nodes: RemoteNodes | None = None,
+    scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None, nodes: RemoteNodes | None = None
 ) -> Iterator[Matchup]:
     """An evaluation on live nodes and in the simulator; the daemon of the bundle runs inside the `with` block.
 
     `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
     all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
-    `own`: heuristics beside those of drlctl, by name.
     `nodes`: use these, with the fallback that they have, and start none.  The bundle then decides in this process, like the heuristics.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
     """
     profile.check_runs_live()
     names = [*names, *([LEARNED] if bundle_path is not None and LEARNED not in names else [])]
-    known = [*HEURISTICS, *own, *TUNED, *([LEARNED] if bundle_path is not None else [])]
-    heuristics = policies_without_rules(names, scenario, known) - {LEARNED}
+    heuristics = heuristics_in(names, scenario, [LEARNED] if bundle_path is not None else [])
     bundle = load_bundle(bundle_path) if bundle_path is not None else None
     all_decisions = build_cost_model(profile, scenario)
     if bundle is not None:
@@ -72,7 +65,7 @@ def live_matchup(
             note(line)
     learned = learned_rule(bundle, scenario) if bundle is not None else None
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
-    simulated = make_policies(heuristics, own, scenario, profile, all_decisions, catalogue)
+    simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
     fallback = QueuePrice(catalogue)
     best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None else None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
@@ -112,16 +105,17 @@ def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping
     return min(results, key=lambda name: results[name].known("cost").mean(), default=None)
 
 
+def heuristics_in(names: Sequence[str], scenario: Scenario, others: Sequence[str]) -> set[str]:
+    """The heuristics that the names need, the user's own among them.  Raises InvalidInput unless a name is of one, or in `others`."""
+    return policies_without_rules(names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]) - {*others}
+
+
 def make_policies(
-    names: Collection[str],
-    own: Mapping[str, HeuristicFactory],
-    scenario: Scenario,
-    profile: Profile,
-    all_decisions: CostModel,
-    catalogue: CostModel,
+    names: set[str], scenario: Scenario, profile: Profile, all_decisions: CostModel, catalogue: CostModel
 ) -> dict[str, Policy]:
-    """Heuristics by name, without those that the scenario's limit for what may leave the device forbids.  `own`: those of the user."""
-    factories, policies = {**HEURISTICS, **own}, dict[str, Policy]()
+    """Heuristics by name, without those that the scenario's limit for what may leave the device forbids."""
+    factories = {**HEURISTICS, **import_policies(names)}
+    policies: dict[str, Policy] = {}
     for name in sorted(names):
         try:
             policies[name] = TUNED[name](scenario, profile, catalogue) if name in TUNED else factories[name](all_decisions, catalogue)

@@ -74,11 +74,8 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
 
     Raises InvalidInput if one of the user's cannot be imported.
     """
-    targets = {name.partition(", ")[0] for name in names if ":" in name}
-    if targets:
-        import_from_here()
-    packaged = {name: partial(_of_package, name) for name in installed_policies()}
-    return packaged | {target: partial(_checked, target, import_factory(target)) for target in sorted(targets)}
+    own = {name: _factory(name) for name in sorted({name.partition(", ")[0] for name in names if ":" in name})}
+    return {name: partial(_checked, name, own.get(name)) for name in (*installed_policies(), *own)}
 
 
 def served_policy(name: str) -> Callable[[CostModel], Policy]:
@@ -86,11 +83,7 @@ def served_policy(name: str) -> Callable[[CostModel], Policy]:
 
     Raises InvalidInput if there is none.
     """
-    if ":" in name:
-        import_from_here()
-    elif name not in (known := [*HEURISTICS, *installed_policies()]):
-        raise InvalidInput(f"{unknown_name('policy', name, known)}; or name your own as module:Class or FILE.py:Class")
-    factory = import_factory(name) if ":" in name else HEURISTICS.get(name) or _load(name)
+    factory = HEURISTICS.get(name) or _factory(name)
 
     def make(decisions: CostModel) -> Policy:
         is_catalogue = decisions.num_decisions <= MAX_DECISIONS
@@ -100,18 +93,20 @@ def served_policy(name: str) -> Callable[[CostModel], Policy]:
     return make
 
 
-def _load(name: str) -> Callable[..., Any]:
-    """The factory of an installed package.  Raises InvalidInput if it cannot be imported."""
-    (point, *_) = entry_points(group=GROUP, name=name)
-    return import_factory(point.value)
+def _factory(name: str) -> Callable[..., Any]:
+    """Import the factory of the user or of an installed package.  Raises InvalidInput if there is none."""
+    if ":" in name:
+        import_from_here()
+        return import_factory(name)
+    for point in entry_points(group=GROUP, name=name):
+        return import_factory(point.value)
+    known = [*HEURISTICS, *installed_policies()]
+    raise InvalidInput(f"{unknown_name('policy', name, known)}; or name your own as module:Class or FILE.py:Class")
 
 
-def _of_package(name: str, decisions: CostModel, catalogue: CostModel) -> Policy:
-    return _checked(name, _load(name), decisions, catalogue)
-
-
-def _checked(name: str, factory: Callable[..., Any], decisions: CostModel, catalogue: CostModel) -> Policy:
-    return CheckedPolicy(name, _make(name, factory, decisions, catalogue), decisions)
+def _checked(name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> Policy:
+    """A package is imported only now, when its policy is needed."""
+    return CheckedPolicy(name, _make(name, factory or _factory(name), decisions, catalogue), decisions)
 
 
 def _make(name: str, factory: Callable[..., Any], decisions: CostModel, catalogue: CostModel) -> Any:

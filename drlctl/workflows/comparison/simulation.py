@@ -8,11 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.pairing import Pair
@@ -29,13 +27,11 @@ from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, silent
 from drlctl.system.profiles import find_pair
-from drlctl.workflows.comparison.matchup import candidates, make_policies
-from drlctl.workflows.comparison.own_policies import import_policies
+from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
 from drlctl.workflows.comparison.policies import (
     LEARNED,
     default_simulated_names,
     learned_rule,
-    policies_without_rules,
     reference_policy,
     with_tau_rules,
 )
@@ -101,7 +97,9 @@ def evaluate_simulated(
     )
     _check_bundles(whole)
     _heuristics(whole)  # refuses unknown names before there is a folder
-    against = reference_policy([*_of_rules(whole.names), *_of_bundles(whole)], reference, REFERENCES)
+    against = reference_policy(
+        [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_of_bundles(whole)], reference, REFERENCES
+    )
     learned = LEARNED if bundles else None
     folder = create_run(
         root, evaluated, command=["drlctl", *sys.argv[1:]], seeds=whole.seeds, learned=learned, reference=against, name=name
@@ -163,13 +161,7 @@ def _check_bundles(whole: SimulatedPart) -> None:
 
 def _heuristics(part: SimulatedPart) -> set[str]:
     """The heuristics that the names need.  Raises InvalidInput for an unknown name."""
-    known = [*HEURISTICS, *import_policies(part.names), *TUNED, CLAIRVOYANT, *([LEARNED] if part.bundles else [])]
-    return policies_without_rules(part.names, part.scenario, known) - {LEARNED, CLAIRVOYANT}
-
-
-def _of_rules(names: Sequence[str]) -> list[str]:
-    """The names that need no bundle."""
-    return [name for name in names if name.partition(", ")[0] != LEARNED]
+    return heuristics_in(part.names, part.scenario, [CLAIRVOYANT, LEARNED] if part.bundles else [CLAIRVOYANT])
 
 
 def _of_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
@@ -183,7 +175,7 @@ def _policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[Evalu
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
     catalogue = candidates(decisions, list(part.bundles.values()))
-    made = make_policies(_heuristics(part), import_policies(part.names), scenario, part.profile, decisions, catalogue)
+    made = make_policies(_heuristics(part), scenario, part.profile, decisions, catalogue)
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
     names = [name for name in part.names if name.partition(", ")[0] in made]

@@ -34,7 +34,7 @@ from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, between
 from drlctl.system.cluster import NODE_ENTRY
-from drlctl.workflows.comparison.evaluation import episode_progress, with_evaluation
+from drlctl.workflows.comparison.evaluation import with_evaluation
 from drlctl.workflows.comparison.matchup import record_sources
 from drlctl.workflows.modelling.models import show_model
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
@@ -147,7 +147,7 @@ def _run_group(group: list[Technique], profile: Profile, run: str, writer: Recor
             Turn(off_runner if trial.scenario == off else on_runner, name, Static(name, trial.decision), (seed,))
             for seed, name, trial in in_turns(group, off.evaluation.seeds)
         ]
-        return run_turns(turns, keep_awake=off.evaluation.keep_awake, writer=writer, progress=episode_progress(progress))
+        return run_turns(turns, keep_awake=off.evaluation.keep_awake, writer=writer, progress=progress)
 
 
 def _runner(scenario: Scenario, profile: Profile, run: str) -> EpisodeRunner:

@@ -13,13 +13,14 @@ from drlctl.envs.system import System
 from drlctl.experiments.results.columns import by_arm
 from drlctl.experiments.results.records import RecordWriter, read_records
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.running.evaluate import EpisodeFailure, ShowEpisode, evaluate
+from drlctl.experiments.running.evaluate import EpisodeFailure, evaluate
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy
 from drlctl.experiments.running.sim_to_live import sim_to_live
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_failures, load_summary
 from drlctl.runtime.files import write_json
+from drlctl.runtime.progress import Progress, silent
 
 
 class Matchup(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,7 +40,7 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """The heuristic that costs least in other episodes, to compare the learned policy with; None: the cheapest in this evaluation."""
 
 
-def compare(matchup: Matchup, folder: RunFolder, progress: ShowEpisode | None = None) -> Summary:
+def compare(matchup: Matchup, folder: RunFolder, progress: Progress = silent) -> Summary:
     """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl and summary.json into its folder.
 
     Failed episodes are in `Summary.failures`.  Raises InvalidInput if all failed, OSError if the folder cannot be written, and the

@@ -103,13 +103,13 @@ def test_techniques_off_and_on(digits_model: Path, scenario_path: Path, tmp_path
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
-    """The demo prints seven steps, simulates all policies, runs the best three live, and writes a report and a bundle."""
+    """The demo prints six steps, simulates all policies, runs the best three live, and writes a report and a bundle."""
     arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
     done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert list(result["seconds"]) == ["model", "nodes", "profile", "train", "simulate", "live", "report"]
-    assert all(f"[{number}/7]" in done.stderr for number in range(1, 8))
+    assert list(result["seconds"]) == ["model", "profile", "train", "simulate", "live", "report"]
+    assert all(f"[{number}/6]" in done.stderr for number in range(1, 7))
     simulated = result["summary"]
     live = result["live"]
     assert (simulated["simulator"], len(simulated["policies"])) == ("vectorised", 15)

@@ -43,12 +43,11 @@ def make_record(**changes: object) -> Record:
 
 
 def test_what_is_written_is_read(tmp_path: Path) -> None:
-    """Records survive writing and reading, and a second writer appends."""
+    """Records survive writing and reading."""
     path = tmp_path / "deep" / "records.jsonl"
     records = [make_record(request_id=index, message="snow ☃\n\u2028", predicted_latency_s=1e-9) for index in range(5)]
     with RecordWriter(path) as writer:
         writer.write(records[:3])
-    with RecordWriter(path) as writer:
         writer.write(records[3:])
     assert read_records(path) == records
     assert path.read_bytes().count(b"\n") == 5
@@ -65,18 +64,6 @@ def test_a_torn_last_line_is_skipped_with_a_warning(tmp_path: Path, torn: int, c
         records = read_records(path)
     assert [record.request_id for record in records] == ([0, 1] if torn == 1 else [0])
     assert ("records.jsonl:2: skipped an incomplete last line" in caplog.text) == (torn > 1)
-
-
-@pytest.mark.parametrize("torn", [1, 20, 300])
-def test_appending_after_a_crash_loses_nothing_else(tmp_path: Path, torn: int) -> None:
-    """Appending after a crash removes an incomplete line, and keeps all complete ones."""
-    path = tmp_path / "records.jsonl"
-    with RecordWriter(path) as writer:
-        writer.write([make_record(), make_record(request_id=1)])
-    path.write_bytes(path.read_bytes()[:-torn])
-    with RecordWriter(path) as writer:
-        writer.write([make_record(request_id=2)])
-    assert [record.request_id for record in read_records(path)] == ([0, 1, 2] if torn == 1 else [0, 2])
 
 
 BAD_LINES = (b"not json\n", b'{"run": "r"}\n', b'"\xff\xfe"\n', b"\n", b"[1, 2]\n", b'{"run": "\xff"}\n')

@@ -17,7 +17,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.system import Step
 from drlctl.envs.workload import draw_requests
 from drlctl.experiments.results.records import RecordWriter, by_policy, read_records
-from drlctl.experiments.running.evaluate import EpisodeProgress, Evaluation, evaluate, for_evaluation, schedule
+from drlctl.experiments.running.evaluate import Evaluation, evaluate, for_evaluation, schedule
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
 from drlctl.experiments.running.rollout import EvaluatedPolicy, RemotePolicy
 from drlctl.runtime.errors import InvalidInput, SystemFailure
@@ -179,8 +179,8 @@ def test_records_are_on_disk_as_episodes_end(tmp_path: Path) -> None:
         systems.append(QueueSystem(SCENARIO))
         return systems[-1]
 
-    def stop_in_fourth(progress: EpisodeProgress) -> None:
-        if progress.episode == 3:
+    def stop_in_fourth(text: str, share: float) -> None:
+        if share > 0.35:
             raise KeyboardInterrupt
 
     with RecordWriter(tmp_path / "records.jsonl") as writer, pytest.raises(KeyboardInterrupt):
@@ -234,8 +234,8 @@ def test_nothing_is_repeated_unnecessarily(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_disturbed_episode_is_kept_when_the_second_attempt_ends_early(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """If a repetition is interrupted, the first attempt stays on disk."""
 
-    def stop_in_fifth(progress: EpisodeProgress) -> None:
-        if progress.repeated:
+    def stop_in_fifth(text: str, share: float) -> None:
+        if "repeated" in text:
             raise KeyboardInterrupt
 
     with RecordWriter(tmp_path / "records.jsonl") as writer, pytest.raises(KeyboardInterrupt):
@@ -257,19 +257,20 @@ def test_processors_are_kept_awake_while_live_episodes_are_played(wanted: bool) 
     evaluation = msgspec.structs.replace(SCENARIO.evaluation, keep_awake=wanted)
     scenario = msgspec.structs.replace(SCENARIO, evaluation=evaluation)
     policies = {"edge-only": Fixed("e", EDGE)}
-    evaluated = evaluate(scenario, lambda: QueueSystem(scenario), policies, (1,), progress=lambda _: seen.add(spinning()))
+    evaluated = evaluate(scenario, lambda: QueueSystem(scenario), policies, (1,), progress=lambda *_: seen.add(spinning()))
     assert {record.kept_awake for record in evaluated.records} == seen == {wanted}
     assert not spinning()
 
 
 def test_progress_counts_up() -> None:
     """Progress counts the finished requests of each episode."""
-    reports: list[EpisodeProgress] = []
-    evaluate_all(progress=reports.append)
-    assert {report.episode for report in reports} == set(range(15))
-    assert max(report.num_ended for report in reports) == reports[0].num_requests == 60
-    assert reports[0].num_episodes == 15
-    assert reports[0].system == "live"
+    reports: list[tuple[float, str]] = []
+    evaluate_all(progress=lambda text, share: reports.append((round(share, 9), text)))
+    shares, texts = zip(*reports, strict=True)
+    assert list(shares) == sorted(shares)
+    assert (shares[0], shares[-1]) == (0, 1)
+    assert len(set(shares)) > len(set(texts)) == 15
+    assert texts[0] == "live: learned, seed 1"
 
 
 def test_remote_and_local_policies_run_together() -> None:

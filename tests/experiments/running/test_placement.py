@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.experiments.running.placement import PLACEMENTS, choice, placement
+from drlctl.experiments.running.placement import choice, placement
 from drlctl.runtime.messages import Decision
 
 CASES = (
@@ -28,7 +28,7 @@ def test_placements_by_hand(cuts: tuple[int, int], exit: int, name: str) -> None
 def test_every_placement_has_a_place_in_reports() -> None:
     """Reports list all placements."""
     names = {placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,)) for p in range(5) for q in range(p, 5)}
-    assert names == set(PLACEMENTS)
+    assert names == {"device", "device+edge", "edge", "device+edge+cloud", "device+cloud", "edge+cloud", "cloud"}
 
 
 @pytest.mark.parametrize(

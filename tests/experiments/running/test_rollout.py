@@ -20,7 +20,6 @@ def test_every_request_has_one_outcome_and_one_choice() -> None:
     assert all(choice.observation.request_id == key for key, choice in episode.choices.items())
     assert len(episode.choices) == 60
     assert episode.policy == "edge-only"
-    assert episode.wall_s > 0
 
 
 def test_the_same_seed_plays_the_same_episode() -> None:
@@ -47,10 +46,10 @@ def test_a_remote_episode_ends_without_knowing_its_length() -> None:
     assert len(run_episode(hosted, RemotePolicy(name="learned", endpoint="tcp://daemon:1"), seed=3).outcomes) == 60
 
 
-def test_observers_see_every_outcome() -> None:
+def test_every_outcome_is_counted() -> None:
     """Observers get the rising number of finished requests."""
     counts: list[int] = []
-    run_episode(QueueSystem(toy_scenario()), Fixed("d", DEVICE), seed=1, observers=[lambda step, num_ended: counts.append(num_ended)])
+    run_episode(QueueSystem(toy_scenario()), Fixed("d", DEVICE), seed=1, count=counts.append)
     assert counts == sorted(counts)
     assert counts[-1] == 60
 

@@ -17,7 +17,7 @@ from drlctl.experiments.studies.policies.figures.agreement import BAND, predicte
 from drlctl.experiments.studies.policies.figures.choices import choices, choices_by_rate
 from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy, savings
 from drlctl.experiments.studies.policies.figures.data import PlotData
-from drlctl.experiments.studies.policies.figures.decisions import cuts, exits, placements
+from drlctl.experiments.studies.policies.figures.decisions import cuts, exits
 from drlctl.experiments.studies.policies.figures.latency import latency_breakdown, latency_distribution
 from drlctl.experiments.studies.policies.figures.learning import learning_curve
 from drlctl.experiments.studies.policies.figures.sizes import accuracy_by_bytes
@@ -109,7 +109,6 @@ def live_plots(data: PlotData) -> list[Plot]:
             "What the device sends, by the rate of the uplink",
             "Each bar has the same number of live requests. The rate is that of the emulated uplink when the request arrived.",
         ),
-        plot(placements, "placements", "Tiers that computed", "Share of the live requests by the tiers that ran stages of the network."),
         plot(
             exits,
             "exits",

@@ -8,7 +8,7 @@ from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below
 from drlctl.experiments.studies.policies.cost_terms import term_label
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, emphasise
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, policy_rows, write_beside
 
 WIDEST = 2.0
 """Intervals of few seeds can be very long.  They end at this multiple of the largest cost, so that the rest stays visible."""
@@ -17,8 +17,7 @@ WIDEST = 2.0
 def cost_by_policy(data: PlotData) -> Figure:
     """Stacked mean cost by term, with the 95 % interval of the sum."""
     names = data.policies
-    figure = Figure(figsize=(COLUMN_INCHES, 0.85 + 0.2 * len(names)))
-    axes = figure.subplots()
+    figure, axes = policy_rows(data, names, f"{data.summary.system} cost, 95 % interval", 0.85)
     start = np.zeros(len(names))
     for term in (*TERMS, TRAINING_TERM):
         part = np.array([data.summary.policies[name].cost_terms.get(term, 0.0) for name in names])
@@ -34,12 +33,9 @@ def cost_by_policy(data: PlotData) -> Figure:
     for place, name in enumerate(names):
         policy = data.summary.policies[name]
         low, high = np.clip(policy.cost_ci95, -widest, widest)
-        _interval(axes, policy.cost_mean, (low, high), place, palette.INK)
-        beside = (max(high, policy.cost_mean, start[place]), place)
-        axes.annotate(f"{policy.cost_mean:.2f}", beside, (3, 0), textcoords="offset points", va="center", fontsize=7)
-    _name_rows(axes, names, data)
-    axes.set_xlabel(f"{data.summary.system} cost per request, 95 % interval")
-    axes.margins(x=0.12)
+        _interval(axes, policy.cost_mean, (low, high), place)
+        write_beside(axes, f"{policy.cost_mean:.3f}", max(high, policy.cost_mean, start[place]), place)
+    axes.margins(x=0.17)
     legend_below(figure, *axes.get_legend_handles_labels())
     return figure
 
@@ -50,16 +46,13 @@ def savings(data: PlotData) -> Figure | None:
     shown = {name: saving for name, policy in policies if policy.difference and (saving := policy.difference.saving)}
     if not shown:
         return None
-    figure = Figure(figsize=(COLUMN_INCHES, 0.65 + 0.2 * len(shown)))
-    axes = figure.subplots()
+    figure, axes = policy_rows(data, list(shown), "cost saved, %, with 95 % interval", 0.65)
     for place, saving in enumerate(shown.values()):
         low, high = np.clip((100 * saving.low, 100 * saving.high), -100 * WIDEST, 100)
-        _interval(axes, 100 * saving.mean, (low, high), place, palette.INK)
-        axes.annotate(f"{100 * saving.mean:.1f}", (high, place), (4, 0), textcoords="offset points", va="center", fontsize=7)
+        _interval(axes, 100 * saving.mean, (low, high), place)
+        write_beside(axes, f"{100 * saving.mean:.1f}", high, place)
     axes.axvline(0, color=palette.SOFT, linewidth=1)
     axes.margins(x=0.14)
-    _name_rows(axes, tuple(shown), data)
-    axes.set_xlabel("cost saved, %, with 95 % interval")
     return figure
 
 
@@ -93,15 +86,7 @@ def cost_by_load(data: PlotData) -> Figure | None:
     return figure
 
 
-def _interval(axes: Axes, mean: float, interval: tuple[float, float], place: int, shade: str) -> None:
+def _interval(axes: Axes, mean: float, interval: tuple[float, float], place: int) -> None:
     """A dot with its horizontal interval."""
     spread = [[max(mean - interval[0], 0.0)], [max(interval[1] - mean, 0.0)]]
-    axes.errorbar([mean], [place], xerr=spread, fmt="o", markersize=3, color=shade, capsize=2.5, linewidth=1.2)
-
-
-def _name_rows(axes: Axes, names: tuple[str, ...], data: PlotData) -> None:
-    axes.set_yticks(range(len(names)), names)
-    axes.set_ylim(len(names) - 0.4, -0.6)
-    axes.grid(axis="y", visible=False)
-    axes.tick_params(axis="y", length=0)
-    emphasise(axes, names, data)
+    axes.errorbar([mean], [place], xerr=spread, fmt="o", markersize=3, color=palette.INK, capsize=2.5, linewidth=1.2)

@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.agents.training.folder import CurvePoint
 from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, policy_colour
-from drlctl.experiments.output.style import Axes
+from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.profiling.profile import Profile
@@ -45,7 +45,19 @@ def dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
     return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
 
 
-def emphasise(axes: Axes, names: Sequence[str], data: PlotData) -> None:
-    """Set the learned policy's name on the y axis in bold; `names` label its ticks."""
+def policy_rows(data: PlotData, names: Sequence[str], label: str, other_inches: float) -> tuple[Figure, Axes]:
+    """A figure with a row for each policy, the learned one in bold.  `label`: of the x axis; `other_inches`: height without the rows."""
+    figure = Figure(figsize=(COLUMN_INCHES, other_inches + 0.2 * len(names)))
+    axes = figure.subplots()
+    axes.set_yticks(range(len(names)), names)
+    axes.set(xlabel=label, ylim=(len(names) - 0.4, -0.6))
+    axes.grid(axis="y", visible=False)
+    axes.tick_params(axis="y", length=0)
     for text, name in zip(axes.get_yticklabels(), names, strict=True):
         text.set_fontweight("bold" if name == data.summary.learned else "normal")
+    return figure, axes
+
+
+def write_beside(axes: Axes, text: str, value: float, row: int) -> None:
+    """Write a text to the right of a value in a row."""
+    axes.annotate(text, (value, row), (4, 0), textcoords="offset points", va="center", fontsize=7)

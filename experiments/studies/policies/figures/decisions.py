@@ -1,4 +1,4 @@
-"""The decisions of the policies: tiers, exits and variants, and cuts."""
+"""The decisions of the policies: exits and variants, and cuts."""
 
 from __future__ import annotations
 
@@ -11,25 +11,13 @@ import numpy as np
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.results.records import by_policy
-from drlctl.experiments.running.placement import PLACEMENTS
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, emphasise
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, policy_rows
 from drlctl.experiments.studies.policies.summary import DecisionShare
 
 _HATCHES = ("", "/////", ".....", "xxxx")
 _PANELS_PER_ROW = 4
 _AREA = 130.0
 """Of a circle that stands for all requests, square points."""
-
-
-def placements(data: PlotData) -> Figure | None:
-    """Share of requests by the tiers that computed: the colour is the first tier's, hatched in the last one's."""
-
-    def style(tiers: str) -> dict[str, Any]:
-        names = tiers.split("+")
-        first, last = (palette.PLACES.get(name, palette.PAPER) for name in (names[0], names[-1]))
-        return {"facecolor": first, "hatch": ("", "", "//////", "xxxxx")[len(names)], "edgecolor": last}
-
-    return share_bars(data, lambda share: share.placement, style, PLACEMENTS)
 
 
 def exits(data: PlotData) -> Figure | None:
@@ -81,24 +69,18 @@ def _name(exit: int, variant: str) -> str:
 def share_bars(
     data: PlotData, key_of: Callable[[DecisionShare], str], style_of: Callable[[str], dict[str, Any]], order: Sequence[str]
 ) -> Figure | None:
-    """A horizontal bar to 100 % for each policy, with a segment for each key that occurs, in `order`."""
+    """A horizontal bar to 100 % for each policy, with a segment for each key in `order`."""
     decisions = {name: policy.decisions for name, policy in data.summary.policies.items() if policy.decisions}
     if not decisions:
         return None
-    figure = Figure(figsize=(COLUMN_INCHES, 1.0 + 0.2 * len(decisions)))
-    axes = figure.subplots()
+    figure, axes = policy_rows(data, list(decisions), "share of requests, %", 1.0)
     start = np.zeros(len(decisions))
-    keys = {key_of(share) for shares in decisions.values() for share in shares}
-    for key in [*order, *sorted(keys - set(order))]:
+    for key in order:
         part = np.array([100 * sum(share.fraction for share in shares if key_of(share) == key) for shares in decisions.values()])
         if part.any():
-            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key or "unknown", **style_of(key))
+            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style_of(key))
             axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
             start += part
-    axes.set_yticks(range(len(decisions)), decisions)
-    axes.set(xlim=(0, 100), ylim=(len(decisions) - 0.4, -0.6), xlabel="share of requests, %")
-    axes.grid(axis="y", visible=False)
-    axes.tick_params(axis="y", length=0)
-    emphasise(axes, tuple(decisions), data)
+    axes.set_xlim(0, 100)
     legend_below(figure, *axes.get_legend_handles_labels())
     return figure

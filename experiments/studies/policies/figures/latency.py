@@ -10,7 +10,7 @@ from matplotlib.patches import Patch
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
 from drlctl.experiments.results.records import by_policy
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash, emphasise
+from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash, policy_rows, write_beside
 
 _ACTIVITIES = {"computing, sending": "", "waiting": "/////", "other work": "..."}
 """Hatch of each."""
@@ -74,8 +74,7 @@ def latency_breakdown(data: PlotData) -> Figure | None:
     names = [name for name in data.policies if data.summary.policies[name].latency_parts_s]
     if not names:
         return None
-    figure = Figure(figsize=(COLUMN_INCHES, 1.05 + 0.2 * len(names)))
-    axes = figure.subplots()
+    figure, axes = policy_rows(data, names, "mean latency of answered requests, ms", 1.05)
     start = np.zeros(len(names))
     for place, activity, parts in _PATH:
         mean_ms = np.array([1e3 * sum(data.summary.policies[name].latency_parts_s.get(part, 0.0) for part in parts) for name in names])
@@ -83,13 +82,8 @@ def latency_breakdown(data: PlotData) -> Figure | None:
             axes.barh(range(len(names)), mean_ms, left=start, height=0.7, **_style(palette.PLACES[place], activity))
         start += mean_ms
     for row, total in enumerate(start):
-        axes.annotate(f"{total:.0f}", (total, row), (3, 0), textcoords="offset points", va="center", fontsize=7)
-    axes.set_yticks(range(len(names)), names)
-    axes.set(xlabel="mean latency of answered requests, ms", ylim=(len(names) - 0.4, -0.6))
-    axes.grid(axis="y", visible=False)
-    axes.tick_params(axis="y", length=0)
+        write_beside(axes, f"{total:.0f}", total, row)
     axes.margins(x=0.1)
-    emphasise(axes, names, data)
     places = [Patch(label="link to the cloud" if place == "wan" else place, **_style(shade)) for place, shade in palette.PLACES.items()]
     activities = [Patch(label=activity, **_style(palette.PAPER, activity)) for activity in _ACTIVITIES]
     handles = [*places, *activities]
