@@ -21,7 +21,7 @@ from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.device.machine import Fallback
+from drlctl.runtime.node.device.decider import Fallback
 from drlctl.runtime.node.process import run_node
 from drlctl.runtime.node.provision import first_model
 from drlctl.serving.fallback import queue_price_fallback

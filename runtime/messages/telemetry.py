@@ -127,7 +127,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_in_flight: int
     """Other unfinished requests of this device."""
     arrival_rate_per_s: NotNegative
-    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/node/device/machine.py)."""
+    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/protocol/reports/trends.py)."""
     nodes: tuple[NodeView, NodeView, NodeView]
     """device, edge, cloud"""
     links: tuple[LinkView, LinkView]

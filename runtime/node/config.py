@@ -72,8 +72,10 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.neighbours and self.tier != "edge":
             raise InvalidConfig(f"only edges have neighbours; got {', '.join(self.neighbours)} for a {self.tier}")
-        if len(set(self.neighbours)) != len(self.neighbours):
-            raise InvalidConfig(f"expected different addresses for the neighbours, got {', '.join(self.neighbours)}")
+        if len({self.upstream, *self.neighbours}) <= len(self.neighbours):
+            raise InvalidConfig(f"expected different addresses for the neighbours and the node above, got {', '.join(self.neighbours)}")
+        if self.upstream and self.tier == "cloud":
+            raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
 
     @property
     def above(self) -> tuple[str, ...]:
@@ -92,3 +94,18 @@ def load_node_config(path: Path) -> NodeConfig:
 def node_name(tier: Tier, index: int) -> str:
     """The first node of a tier has the tier's name, the next ones `edge-1`, `edge-2` and so on."""
     return tier if index == 0 else f"{tier}-{index}"
+
+
+def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
+    """The nodes of a topology from the cloud down, with the settings of `device`. They name each other by names in place of addresses.
+
+    Devices are attached to the edges in turn. Edges are neighbours if the topology lets them offload work.
+    """
+    edges = [node_name("edge", index) for index in range(device.topology.num_edges)]
+    server = msgspec.structs.replace(device, controller="", cost_model="")
+    configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
+    for name in edges:
+        neighbours = tuple(other for other in edges if other != name and device.topology.edge.handover is not None)
+        configs.append(msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud", neighbours=neighbours))
+    devices = [msgspec.structs.replace(device, name=node_name("device", n), upstream=edges[n % len(edges)]) for n in range(num_devices)]
+    return configs + devices

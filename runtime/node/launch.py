@@ -22,9 +22,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.messages import Tier
 from drlctl.runtime.models.difficulty import ensure_difficulty
-from drlctl.runtime.node.config import NodeConfig, node_name
+from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
@@ -266,9 +265,11 @@ def launch_nodes(
         ensure_difficulty(model_dirs[0])
     nodes = RunningNodes(entry, logs)
     try:
-        common = NodeConfig(
-            name="cloud",
-            tier="cloud",
+        device = NodeConfig(
+            name="device",
+            tier="device",
+            controller=controller,
+            cost_model=cost_model,
             model_dirs=tuple(map(str, model_dirs)),
             max_similarity=max_similarity,
             topology=topology,
@@ -276,26 +277,12 @@ def launch_nodes(
             training=training or TrainingAccess(),
             exit_with_parent=True,
         )
-        for config, above in _configs(common, num_devices, controller, cost_model):
-            nodes.start(_fetching(config, nodes.directory) if topology.fetches(config.tier) else config, above)
+        for config in _with_neighbours(node_configs(device, num_devices)):
+            nodes.start(_fetching(config, nodes.directory) if topology.fetches(config.tier) else config, config.upstream)
     except BaseException:
         nodes.stop()
         raise
     return nodes
-
-
-def _configs(common: NodeConfig, num_devices: int, controller: str, cost_model: str) -> list[tuple[NodeConfig, str]]:
-    """Each node's configuration and the name of the node above it, from the cloud down."""
-
-    def config(tier: Tier, index: int) -> NodeConfig:
-        return msgspec.structs.replace(common, name=node_name(tier, index), tier=tier)
-
-    num_edges = common.topology.num_edges
-    edges = _with_neighbours([config("edge", index) for index in range(num_edges)])
-    deciders = {"controller": controller, "cost_model": cost_model}
-    devices = [msgspec.structs.replace(config("device", index), **deciders) for index in range(num_devices)]
-    below = [(device, node_name("edge", index % num_edges)) for index, device in enumerate(devices)]
-    return [(common, ""), *((edge, common.name) for edge in edges), *below]
 
 
 def _fetching(config: NodeConfig, directory: Path) -> NodeConfig:
@@ -304,14 +291,13 @@ def _fetching(config: NodeConfig, directory: Path) -> NodeConfig:
     return msgspec.structs.replace(config, model_dirs=(), models=models, store_dir=str(directory / f"{config.name}-store"))
 
 
-def _with_neighbours(edges: list[NodeConfig]) -> list[NodeConfig]:
-    """The same edges with fixed addresses and those of their neighbours, if the topology lets edges offload work."""
-    if len(edges) == 1 or edges[0].topology.edge.handover is None:
-        return edges
-    addresses = _free_addresses(len(edges))
+def _with_neighbours(configs: list[NodeConfig]) -> list[NodeConfig]:
+    """The same nodes, with fixed addresses for the edges that are neighbours."""
+    names = [config.name for config in configs if config.neighbours]
+    fixed = dict(zip(names, _free_addresses(len(names)), strict=True))
     return [
-        msgspec.structs.replace(edge, listen=own, neighbours=tuple(address for address in addresses if address != own))
-        for edge, own in zip(edges, addresses, strict=True)
+        msgspec.structs.replace(one, listen=fixed.get(one.name, one.listen), neighbours=tuple(fixed[name] for name in one.neighbours))
+        for one in configs
     ]
 
 

@@ -1,251 +1,217 @@
-"""The state machine of an edge node: offloads work to a neighbouring edge that is expected to finish earlier.
+"""The state machine of an edge or a cloud: receives Work, and answers it with a Result or a Failure.
 
-    Work --> [compare with the neighbours: peer_offload.py] --+--> as on every node                    earlier here
-                                                              +--> Work there, Result back --> down    earlier there
+    Work --Ack--> [cache] --+--> this node's pipeline --+--> Result or Failure
+                            +--> a neighbour -----------+    if it is expected to finish earlier (runtime/protocol/peers/handover.py)
 
-If a neighbour refuses the work, fails, or becomes unreachable, this node takes the work back and computes it itself. Answers after
-that are counted (`late_handovers`) and ignored. Work from a neighbour is not offloaded again, and its answer returns to that neighbour.
+If a neighbour refuses the work, fails, or becomes unreachable, the edge takes the work back and computes it itself. Work from a
+neighbour is not offloaded again.
+
+A node with another version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
+telemetry. Work carries the version too, because a node may have restarted since its last report.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import StoredFile
-from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.messages import (
-    Ack,
-    Decision,
-    EpisodeStarted,
-    Failure,
-    Leaving,
-    Pong,
-    Result,
-    ServiceQuery,
-    Span,
-    Status,
-    StatusReport,
-    Work,
-    client_of,
-    local_id,
-    request_id_of,
-)
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import Ack, Decision, Failure, Leaving, Result, ServiceQuery, StatusQuery, StatusReport, Work
+from drlctl.runtime.messages.common import local_id, request_id_of
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.clients import Client
-from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Instruction, Received, Undelivered
-from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.loading.model_memory import ModelMemory
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.node.pipeline import is_encoded
+from drlctl.runtime.protocol.events import Copied, Event, Inspected, Instruction, Received, Send
+from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
-from drlctl.runtime.protocol.peers.table import Neighbour
 from drlctl.runtime.protocol.service import Service
-from drlctl.runtime.protocol.task import Handover, Task
+from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
+from drlctl.runtime.transport.codecs.payload import Payload
 
 
-class EdgeMachine(NodeMachine):
-    """State of an edge node. Without `handover` it offloads nothing, but accepts work from neighbours."""
+class ServerMachine:
+    """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service."""
 
     def __init__(
-        self,
-        identity: Identity,
-        models: HostedModels,
-        upstream: Connection | None,
-        downstream: Downstream,
-        *,
-        cache: CacheConfig | None = None,
-        manifests: Mapping[str, StoredFile] | None = None,
-        model_memory: ModelMemory | None = None,
-        neighbours: Mapping[bytes, Connection] | None = None,
-        handover: HandoverConfig | None = None,
-        trusts: Callable[[str], bool] = lambda address: False,
+        self, node: NodeMachine, handover: HandoverConfig | None = None, trusts: Callable[[str], bool] = lambda address: False
     ) -> None:
-        """`neighbours`: connections by the names that Sends and events use. `trusts` as in Service."""
-        super().__init__(identity, models, upstream, downstream, cache=cache, manifests=manifests, model_memory=model_memory)
-        self._neighbours = {name: Neighbour(connection) for name, connection in (neighbours or {}).items()}
+        self.node = node
         self._handover = handover
-        self._service = Service(identity, models, self._cache, self._distribution, self._self_report, trusts)
+        self._service = Service(node.identity, node.models, node.cache, node.distribution, node.reporter, trusts)
 
-    # ------------------------------------------------------------ messages
+    def handle(self, event: Event) -> list[Instruction]:
+        """Process one event, and return the instructions that follow from it. An error ends only that event."""
+        node = self.node
+        out: list[Instruction] = []
+        try:
+            if expired := node.pipeline.expire(event.at_s):
+                out += self._act(expired, event.at_s)
+            out += self._act(self._on_event(event), event.at_s)
+            if node.load_queue.num_waiting:
+                out += self._act(node.pipeline.load(event.at_s), event.at_s)
+            if node.scheduler.may_start:
+                out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
+        except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
+            out += node.on_fault(event, exc)
+        return out
 
-    def _on_message(self, event: Received) -> list[Instruction]:
-        if event.source == "neighbour":
-            return self._on_neighbour_message(event, self._neighbours[event.peer])
-        return super()._on_message(event)
-
-    def _on_neighbour_message(self, event: Received, neighbour: Neighbour) -> list[Instruction]:
-        neighbour.connection.heard(event.at_s)
-        match event.message:
-            case Ack(request_id=request_id, client=client):
-                neighbour.on_ack(local_id(client, request_id), event.at_s)
-            case Pong():
-                neighbour.on_pong(event.message, event.at_s)
-            case Result():
-                return self._on_neighbour_result(event, event.message)
-            case Failure(request_id=request_id, client=client):
-                return self._on_neighbour_failure(event.peer, local_id(client, request_id), event.at_s)
-            case Leaving():
-                neighbour.connection.on_leaving()
-            case EpisodeStarted():
-                self._episodes.started(event.peer, event.message)
-                return self._episodes.answer()
-            case _:
-                self.counters["unexpected"] += 1
-        return []
-
-    def _on_service_query(self, event: Received, query: ServiceQuery) -> list[Instruction]:
-        return self._service.on_query(event.peer, query, self._is_stopping, event.at_s)
-
-    def _on_copied(self, event: Copied) -> list[Instruction]:
-        return self._service.on_copied(event)
-
-    def _on_left(self, peer: bytes, at_s: float) -> None:
-        self._service.release(peer, at_s)
-        super()._on_left(peer, at_s)
-
-    # ------------------------------------------------------------ offloading
-
-    def _advance(self, task: Task, decision: Decision, at_s: float) -> list[Instruction]:
-        name = self._faster_neighbour(task, decision, at_s)
-        return self._hand_over(task, decision, name, at_s) if name is not None else super()._advance(task, decision, at_s)
-
-    def _faster_neighbour(self, task: Task, decision: Decision, at_s: float) -> bytes | None:
-        """The neighbour to which this node's stages of the request should be offloaded; None to compute them here."""
-        manifest = self.models.of(decision)
-        start, stop = manifest.stage_range(decision, self.identity.tier)
-        if self._handover is None or start == stop or task.handed_over or at_s >= task.expires_at_s:
-            return None
-        expected_s, lane = self._scheduler.expected_s(decision), self.identity.tenancy.lane(task.tenant)
-        here_s = self._scheduler.expected_wait_s(task.tenant, at_s) + expected_s
-        there_s = {
-            name: neighbour.finish_s(task.payload, expected_s, lane, at_s)
-            for name, neighbour in self._neighbours.items()
-            if neighbour.connection.other_version(manifest, with_cloud=stop < manifest.end(decision)) is None
-        }
-        return choose(here_s, there_s, self._handover.margin_s)
-
-    def _hand_over(self, task: Task, decision: Decision, name: bytes, at_s: float) -> list[Instruction]:
-        start, _ = self.models.of(decision).stage_range(decision, self.identity.tier)
-        work = Work(
-            request_id=request_id_of(task.request_id),
-            client=client_of(task.request_id),
-            decision=decision,
-            stage=start,
-            budget_s=self._neighbours[name].connection.budget_s(task.request_id, task.payload, task.expires_at_s, at_s),
-            tenant=task.tenant,
-            fresh=task.fresh,
-            handed_over=True,
-            version=self.models.versions[decision.model],
-        )
-        send, sent_bytes = self._neighbours[name].offload(task.request_id, work, task.payload, self._scheduler.expected_s(decision), at_s)
-        task.handover = Handover(neighbour=name, begun_at_s=at_s, sent_bytes=sent_bytes)
-        self.counters["handed_over"] += 1
-        return [send]
-
-    def _on_neighbour_result(self, event: Received, result: Result) -> list[Instruction]:
-        task = self._held_by(event.peer, local_id(result.client, result.request_id))
-        if task is None or task.handover is None:
-            self.counters["late_handovers"] += 1
-            return []
-        self._neighbours[event.peer].forget(task.request_id)
-        theirs, *above = result.spans or (Span(),)
-        task.handover.ended_at_s, task.handover.returned_bytes, task.handover.span = event.at_s, event.num_bytes, theirs
-        task.reused, task.reused_at, task.upstream_spans = result.reused, result.reused_at, tuple(above)
-        self.counters["handovers_answered"] += 1
-        return self._finish(task, event.payload, result.exit, event.at_s)
-
-    # ------------------------------------------------------------ taking back
-
-    def _on_neighbour_failure(self, name: bytes, request_id: int, at_s: float) -> list[Instruction]:
-        """Take the work back. The neighbour's reason (a full queue, an id in use) need not apply here."""
-        task = self._held_by(name, request_id)
-        if task is None:
-            self.counters["late_handovers"] += 1
-            return []
-        return self._take_back(task, at_s)
-
-    def _take_back(self, task: Task, at_s: float) -> list[Instruction]:
-        assert task.handover is not None, "the task was offloaded"
-        assert task.decision is not None, "work comes with its decision"
-        self._neighbours[task.handover.neighbour].forget(task.request_id)
-        task.handover.ended_at_s = task.ready_at_s = at_s
-        self.counters["taken_back"] += 1
-        return super()._advance(task, task.decision, at_s)
-
-    def _neighbour_lost(self, name: bytes, at_s: float) -> list[Instruction]:
-        self._neighbours[name].forget_all()
-        self._episodes.lost(name)
-        held = [task for task in self._tasks.values() if self._held_by(name, task.request_id) is not None]
-        return [*self._episodes.answer(), *(instruction for task in held for instruction in self._take_back(task, at_s))]
-
-    def _on_undelivered(self, event: Undelivered) -> list[Instruction]:
-        if event.target != "neighbour":
-            return super()._on_undelivered(event)
-        self.counters["undelivered_neighbour"] += 1
-        task = self._tasks.get(event.request_id)
-        return self._take_back(task, event.at_s) if task is not None and task.beside else []
-
-    def _held_by(self, name: bytes, request_id: int) -> Task | None:
-        """The request, if this neighbour has it."""
-        task = self._tasks.get(request_id)
-        return task if task is not None and task.beside and task.handover is not None and task.handover.neighbour == name else None
-
-    # ------------------------------------------------------------ extensions of NodeMachine
-
-    def _accept(self, task: Task) -> None:
-        self.counters["from_neighbours"] += task.handed_over
-        super()._accept(task)
-
-    def _fail(self, task: Task, status: Status, message: str, at_s: float) -> list[Instruction]:
-        if task.beside and task.handover is not None:
-            self._neighbours[task.handover.neighbour].forget(task.request_id)
-        return super()._fail(task, status, message, at_s)
+    def _on_event(self, event: Event) -> list[Effect]:
+        if isinstance(event, Received):
+            match message := event.message if event.source == "down" else None:
+                case Work():
+                    return self._on_work(event, message)
+                case StatusQuery():
+                    return [Send(target="down", peer=event.peer, message=self.status(message.request_id, event.at_s))]
+                case Leaving():
+                    self._service.release(event.peer, event.at_s)
+                case _ if isinstance(message, ServiceQuery) and self.node.identity.tier == "edge":
+                    return [*self._service.on_query(event.peer, message, self.node.is_stopping, event.at_s)]
+        elif isinstance(event, Inspected):
+            return self._on_inspected(event)
+        elif isinstance(event, Copied):
+            return [*self._service.on_copied(event)]
+        return self.node.handle(event)
 
     @property
     def next_tick_at_s(self) -> float:
-        """When a Tick is due; also for the pings to neighbours."""
-        own_s = super().next_tick_at_s
-        return min(own_s, *(neighbour.connection.next_tick_at_s for neighbour in self._neighbours.values())) if self._neighbours else own_s
-
-    def _on_tick(self, at_s: float) -> list[Instruction]:
-        out = super()._on_tick(at_s)
-        for name, neighbour in self._neighbours.items():
-            out.extend(neighbour.connection.tick(at_s))
-            if not neighbour.connection.reachable(at_s):
-                out.extend(self._neighbour_lost(name, at_s))
-            elif not neighbour.connection.takes_work(at_s) and not any(self._held_by(name, request_id) for request_id in self._tasks):
-                out.extend(neighbour.connection.release(at_s))
-            out.extend(neighbour.connection.take_notes())
-        return out
-
-    def _on_connection(self, event: ConnectionChanged) -> list[Instruction]:
-        if event.source != "neighbour":
-            return super()._on_connection(event)
-        connection = self._neighbours[event.peer].connection
-        connection.changed(event)
-        return [] if connection.reachable(event.at_s) else self._neighbour_lost(event.peer, event.at_s)
+        """When a Tick is due."""
+        return self.node.next_tick_at_s
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status, with its neighbours."""
-        report, known = super().status(request_id, at_s), self._neighbours.values()
-        return msgspec.structs.replace(
-            report,
-            moved_to=self._service.moved_to,
-            emulated=report.emulated or any(neighbour.connection.emulated for neighbour in known),
-            neighbours=tuple(telemetry for neighbour in known for telemetry in neighbour.connection.telemetry(at_s)[:1]),
+        """The node's status. `request_id`: that of the question."""
+        return msgspec.structs.replace(self.node.status(request_id, at_s), moved_to=self._service.moved_to)
+
+    # ------------------------------------------------------------ accepting
+
+    def _on_work(self, event: Received, work: Work) -> list[Effect]:
+        node = self.node
+        task = Task(
+            request_id=local_id(node.clients.asking(event.peer, work.client, event.at_s).number, work.request_id),
+            model=work.decision.model,
+            sender=event.peer,
+            client=work.client,
+            arrived_at_s=event.at_s,
+            ready_at_s=event.at_s,
+            expires_at_s=event.at_s + work.budget_s,
+            payload=event.payload,
+            decision=work.decision,
+            tenant=work.tenant,
+            fresh=work.fresh,
+            handed_over=work.handed_over,
         )
+        out = self._accept(task, work, event.at_s)
+        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.queue(event.at_s))
+        return [node.down.control(event.peer, ack, event.at_s, task.request_id), *out]
 
-    # ------------------------------------------------------------ episodes
+    def _accept(self, task: Task, work: Work, at_s: float) -> list[Effect]:
+        node = self.node
+        if task.request_id in node.pipeline.tasks:
+            node.counters["duplicates"] += 1
+            return []
+        own = node.models.versions.get(task.model)
+        if work.version and own and work.version != own:
+            node.counters["other_version"] += 1
+            text = other_version_text(f"the {node.identity.tier}", task.model, own, work.version)
+            return [self._failure(Failed(task, "peer_lost", text), at_s)]
+        try:
+            self._check(work, task.payload)
+        except InvalidInput as exc:
+            node.counters["bad_input"] += 1
+            return [self._failure(Failed(task, "bad_input", str(exc)), at_s)]
+        node.down.count_work(task.sender, node.scheduler.paced_s(work.decision, at_s))
+        if node.identity.tier == "edge":
+            node.counters["from_neighbours"] += task.handed_over
+        node.pipeline.accept(task)
+        if node.cache.in_use and not task.fresh:
+            return [node.cache.inspect(task, work.stage, node.identity.slowdown)]
+        return self._hand_over(task, work.decision, at_s) or node.pipeline.run(task, work.decision, at_s)
 
-    def _forget(self, client: Client, at_s: float) -> list[Instruction]:
-        for neighbour in self._neighbours.values():
-            neighbour.forget_all(client.number)
-        return super()._forget(client, at_s)
+    def _check(self, work: Work, payload: Payload) -> None:
+        """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
+        decision = work.decision
+        manifest = self.node.models.check(decision)
+        start, _ = manifest.stage_range(decision, self.node.identity.tier)
+        if work.stage != start or start >= manifest.end(decision):
+            raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
+        if not is_encoded(payload, decision, manifest):
+            raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
+        manifest.check_tensors(decision.variant, start, payload.specs)
 
-    def _neighbours_in_episode(self, peer: bytes, at_s: float) -> dict[bytes, Connection]:
-        """All reachable neighbours, unless the episode comes from a neighbour, which informs the others itself."""
-        if self._down.is_beside(peer):
-            return {}
-        return {name: neighbour.connection for name, neighbour in self._neighbours.items() if neighbour.connection.reachable(at_s)}
+    def _on_inspected(self, event: Inspected) -> list[Effect]:
+        pipeline = self.node.pipeline
+        task = pipeline.inspected(event)
+        if task is None or (decision := task.decision) is None:
+            return []
+        if event.error:
+            return pipeline.fail(task, "bad_input", event.error)
+        start, _ = self.node.models.of(decision).stage_range(decision, self.node.identity.tier)
+        at_s = event.at_s
+        return pipeline.recall(task, decision, start, at_s) or self._hand_over(task, decision, at_s) or pipeline.run(task, decision, at_s)
+
+    def _hand_over(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
+        """Offload this node's stages to the neighbour that is expected to finish them first; empty to compute them here."""
+        if self._handover is None or task.handed_over or at_s >= task.expires_at_s:
+            return []
+        node = self.node
+        manifest = node.models.of(decision)
+        start, stop = manifest.stage_range(decision, node.identity.tier)
+        if start == stop:
+            return []
+        version = node.models.versions[task.model]
+        expected_s = node.scheduler.expected_s(decision)
+        there_s = {
+            peer.name: peer.finish_s(task.payload, expected_s, node.identity.tenancy.lane(task.tenant), at_s)
+            for peer in node.peers.neighbours
+            if peer.connection.other_version(task.model, version, with_cloud=stop < manifest.end(decision)) is None
+        }
+        name = choose(node.scheduler.expected_wait_s(task.tenant, at_s) + expected_s, there_s, self._handover.margin_s)
+        if name is None:
+            return []
+        node.counters["handed_over"] += 1
+        neighbour = node.peers.by_name[name]
+        neighbour.unreported_s[task.request_id] = expected_s
+        return [neighbour.send(task, decision, start, task.payload, version, at_s)]
+
+    # ------------------------------------------------------------ answering
+
+    def _act(self, effects: list[Effect], at_s: float) -> list[Instruction]:
+        """Turn what happened to tasks into instructions."""
+        out: list[Instruction] = []
+        for effect in effects:
+            if isinstance(effect, Finished):
+                out.append(self._result(effect, at_s))
+            elif isinstance(effect, Failed):
+                self.node.counters[f"failed_{effect.status}"] += 1
+                out.append(self._failure(effect, at_s))
+            elif isinstance(effect, Lost):
+                out += self._act(self._on_lost(effect.task, effect.message, at_s), at_s)
+            else:
+                out.append(effect)
+        return out
+
+    def _on_lost(self, task: Task, message: str, at_s: float) -> list[Effect]:
+        """Take work back from a neighbour. Without the node above, the task fails, and the device may decide it again."""
+        if task.state != "beside" or task.handover is None or task.decision is None:
+            return self.node.pipeline.fail(task, "peer_lost", message)
+        self.node.counters["taken_back"] += 1
+        task.handover.ended_at_s = task.ready_at_s = at_s
+        return self.node.pipeline.run(task, task.decision, at_s)
+
+    def _result(self, finished: Finished, at_s: float) -> Send:
+        task = finished.task
+        self.node.counters["results"] += 1
+        self.node.cache.keep(task, finished.logits, finished.exit, at_s)
+        result = Result(
+            request_id=request_id_of(task.request_id),
+            client=task.client,
+            exit=finished.exit,
+            spans=(task.span(at_s), *task.upstream_spans),
+            reused=task.reused,
+            reused_at=task.reused_at,
+        )
+        return self.node.down.payload(task.sender, task.request_id, result, finished.logits, at_s)
+
+    def _failure(self, failed: Failed, at_s: float) -> Send:
+        task = failed.task
+        failure = Failure(request_id=request_id_of(task.request_id), client=task.client, status=failed.status, message=failed.message)
+        return self.node.down.control(task.sender, failure, at_s, task.request_id)

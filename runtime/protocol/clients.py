@@ -53,6 +53,12 @@ class Clients:
             self._by_name.move_to_end(name)
         return client
 
+    def asking(self, peer: bytes, peer_number: int, at_s: float) -> Client:
+        """The same for a client that has just sent a request."""
+        client = self.find(peer, peer_number)
+        client.asked_at_s = at_s
+        return client
+
     def get(self, number: int) -> Client | None:
         """The client with this number; None after its removal."""
         return self._by_number.get(number)

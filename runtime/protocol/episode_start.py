@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 import msgspec
@@ -10,12 +9,8 @@ import msgspec
 from drlctl.runtime.messages import EpisodeStarted, StartEpisode
 from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import DropHeld, Instruction, Send
-from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.transport.frames import to_frames
-
-ABOVE = b""
-"""The name of the node above in the set of awaited nodes. Neighbours have their own names."""
+from drlctl.runtime.protocol.peers.table import Peers
 
 
 @dataclass(slots=True)
@@ -29,19 +24,24 @@ class _Start:
 class EpisodeStarts:
     """Episodes that are being started, at most one per client. A later start replaces an earlier one."""
 
-    def __init__(self, upstream: Connection | None, downstream: Downstream) -> None:
-        self._up, self._down = upstream, downstream
+    def __init__(self, peers: Peers, downstream: Downstream) -> None:
+        self._peers, self._down = peers, downstream
         self._starts: dict[int, _Start] = {}
 
-    def begin(self, client: Client, start: StartEpisode, others: Mapping[bytes, Connection], at_s: float) -> list[Instruction]:
-        """Restart the client's emulated links, and forward the start to the node above and to `others`, the neighbours by name."""
+    def begin(self, client: Client, start: StartEpisode, at_s: float) -> list[Instruction]:
+        """Restart the client's emulated links, and forward the start to the node above and to the reachable neighbours.
+
+        A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
+        """
         client.epoch_s = at_s + start.starts_in_s
         self._down.restart_link(client, start.seed)
-        nodes = {**({ABOVE: self._up} if self._up is not None else {}), **others}
-        self._starts[client.number] = _Start(client, start.seed, set(nodes))
+        connections = [self._peers.up] if self._peers.up is not None else []
+        if not self._down.is_beside(client.peer):
+            connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
+        self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
         passed_on = msgspec.structs.replace(start, client=client.number)
         out: list[Instruction] = [DropHeld(client=client.number)]
-        for connection in nodes.values():
+        for connection in connections:
             connection.restart_link(client, start.seed)
             out += [connection.control(passed_on, at_s, past_emulation=True), connection.probe(at_s)]
         return out
@@ -59,12 +59,12 @@ class EpisodeStarts:
 
     def answer(self) -> list[Instruction]:
         """EpisodeStarted for each client whose episode all nodes have started, once the upward link has been measured again."""
-        if not self._starts or (self._up is not None and not self._up.estimator.is_current):
+        if not self._starts or (self._peers.up is not None and not self._peers.up.estimator.is_current):
             return []
         ready = [start for start in self._starts.values() if not start.awaited]
         for start in ready:
             del self._starts[start.client.number]
         return [
-            Send(target="down", peer=start.client.peer, frames=to_frames(EpisodeStarted(seed=start.seed, client=start.client.peer_number)))
+            Send(target="down", peer=start.client.peer, message=EpisodeStarted(seed=start.seed, client=start.client.peer_number))
             for start in ready
         ]

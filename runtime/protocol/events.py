@@ -16,9 +16,9 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Message, NotHereReason, Outcome
-from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import Frame
+from drlctl.runtime.messages import Message, NotHereReason
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+from drlctl.runtime.transport.frames import Frame, seal
 
 Source = Literal["down", "up", "controller", "neighbour"]
 """Origin or target of a message. `neighbour` is a node of the same tier to which this one may offload work."""
@@ -34,7 +34,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     at_s: float
     peer: bytes = b""
-    """Name of the node below, client, neighbour or controller that sent it."""
+    """Name of the node below or client that sent it; address of the peer or controller."""
 
 
 class Rejected(msgspec.Struct, frozen=True, kw_only=True):
@@ -167,7 +167,7 @@ class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
     change: Literal["opened", "closed", "moving"]
     at_s: float
     peer: bytes = b""
-    """Name of the neighbour, or address of a device's edge."""
+    """Its address."""
 
 
 class Announced(msgspec.Struct, frozen=True, kw_only=True):
@@ -246,19 +246,27 @@ Event = (
 
 
 class Send(msgspec.Struct, frozen=True, kw_only=True):
-    """Send frames through a socket, not before `release_at_s` (0: now)."""
+    """Send a message through a socket, not before `release_at_s` (0: now)."""
 
     target: Source
-    frames: list[Frame]
+    message: Message
+    payload: Payload = NO_PAYLOAD
     peer: bytes = b""
     release_at_s: float = 0.0
     request_id: int = -1
-    """Node id of the request or transfer that the message belongs to; -1 for none.
+    """Local id of the request or transfer that the message belongs to; -1 for none.
 
     Messages that still wait for their release are dropped when the client of their request starts an episode.
     """
-    outcome: Outcome | None = None
-    """The message in the frames, if it is a device's answer to its client."""
+    num_bytes: int = 0
+    """Size of a payload for another node, on the wire."""
+    sending_s: float = 0.0
+    """Transmission time of a payload for a peer; estimated on real links."""
+
+    @property
+    def frames(self) -> list[Frame]:
+        """The encoded message."""
+        return seal(self.message, self.payload)
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
@@ -349,15 +357,10 @@ class ReadPart(msgspec.Struct, frozen=True, kw_only=True):
     """The file was already fetched for this part, and is not fetched again."""
 
 
-class UseControllers(msgspec.Struct, frozen=True, kw_only=True):
-    """Connect to the controllers at these addresses, and disconnect from all others."""
+class Connect(msgspec.Struct, frozen=True, kw_only=True):
+    """Connect to the edges, or the controllers, at these addresses, and disconnect from all others of them."""
 
-    addresses: frozenset[bytes]
-
-
-class UseEdges(msgspec.Struct, frozen=True, kw_only=True):
-    """Connect to the edges at these addresses, and disconnect from all others. It follows only from a Tick."""
-
+    target: Literal["up", "controller"]
     addresses: frozenset[bytes]
 
 
@@ -403,8 +406,7 @@ Instruction = (
     | Unload
     | KeepFile
     | ReadPart
-    | UseControllers
-    | UseEdges
+    | Connect
     | CopyService
     | TrainingTask
     | CutOff

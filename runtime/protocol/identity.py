@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -11,7 +10,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
-from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Observation, Tier
+from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Tier
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,17 +38,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Random digits that tell this process from all others; empty: its name does."""
 
 
-@runtime_checkable
-class ForOneVersion(Protocol):
-    """A fallback that was made for one version of its model."""
-
-    def __call__(self, observation: Observation) -> Decision:
-        """Decide one request."""
-
-    def check_version(self, manifest: Manifest) -> None:
-        """Raise InvalidInput for another version."""
-
-
 def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
     """The message about a node with another version of a model. `holder`: that node, such as "the edge"."""
     return (
@@ -61,12 +49,13 @@ def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
 class HostedModels:
     """The manifests of a node's models by name. Raises InvalidConfig for none, or for two with the same name."""
 
-    def __init__(self, manifests: Sequence[Manifest]) -> None:
+    def __init__(self, manifests: Sequence[Manifest], versions: dict[str, str] | None = None) -> None:
+        """`versions`: for manifests that only stand for the models, as in a simulator; None: their own."""
         self._manifests = {manifest.model: manifest for manifest in manifests}
         if not manifests or len(self._manifests) != len(manifests):
             got = ", ".join(manifest.model for manifest in manifests) or "none"
             raise InvalidConfig(f"a node needs at least one model, and different names for all; got {got}")
-        self.versions = {manifest.model: manifest.version for manifest in manifests}
+        self.versions = versions or {manifest.model: manifest.version for manifest in manifests}
         """Model -> its version."""
 
     def __iter__(self) -> Iterator[Manifest]:

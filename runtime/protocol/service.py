@@ -16,7 +16,6 @@ from drlctl.runtime.messages import (
     MAX_NAME_CHARS,
     CachePage,
     CacheQuery,
-    Message,
     Offer,
     OfferQuery,
     Redirect,
@@ -31,7 +30,7 @@ from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.peers.edge_choice import ASK_S, MAX_UNANSWERED
 from drlctl.runtime.protocol.reports.status import StatusReporter
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
-from drlctl.runtime.transport.frames import to_frames
+from drlctl.runtime.transport.codecs.payload import pack
 
 USED_S = (MAX_UNANSWERED + 1) * ASK_S
 """A device that has asked nothing for this long does not use the edge any more."""
@@ -67,18 +66,18 @@ class Service:
                 self.release(peer, at_s)
                 if query.used_by is not None:
                     self._devices[peer] = query.used_by, at_s
-                return [_answer(peer, self._offer(query.request_id, is_stopping, at_s))]
+                return [Send(target="down", peer=peer, message=self._offer(query.request_id, is_stopping, at_s))]
             case CacheQuery():
                 answers = self._cache.since(query.after, at_s)
                 data, last = write_page(answers)
                 page = CachePage(request_id=query.request_id, last=last or query.after, has_more=next(answers, None) is not None)
-                return [Send(target="down", peer=peer, frames=to_frames(page, [data]))]
+                return [Send(target="down", peer=peer, message=page, payload=pack([data]))]
             case Redirect():
                 notes = [Note(text="the service has moved", details={"to": query.target})] if query.target != self.moved_to else []
                 self.moved_to = query.target
                 names = [name for name, said_at_s in self._devices.values() if at_s - said_at_s < USED_S]
                 left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names[:MAX_NAMED]))
-                return [*notes, _answer(peer, left)]
+                return [*notes, Send(target="down", peer=peer, message=left)]
             case TakeOver():
                 return self._take_over(peer, query)
 
@@ -106,18 +105,18 @@ class Service:
         if self._copy is not None and self._copy.request_id == query.request_id:
             if self._copy.phase == "loading":
                 self._copy = self._after_loading(self._copy)
-            return [_answer(peer, self._copy)]
+            return [Send(target="down", peer=peer, message=self._copy)]
         error = ""
         if self._copy is not None and self._copy.phase == "copying":
             error = "it is copying a service already; try again later"
         elif not self._trusts(query.source):
             error = "it does not trust the old edge: run `drlctl keys allow NAME KEY --role edge` on its host"
         if error:
-            return [_answer(peer, TakenOver(request_id=query.request_id, phase="failed", error=error))]
+            return [Send(target="down", peer=peer, message=TakenOver(request_id=query.request_id, phase="failed", error=error))]
         self._copy, self._loads = TakenOver(request_id=query.request_id, phase="copying", last=query.after or 0), []
         job = CopyService(source=query.source, with_models=query.after is None, after=self._copy.last if self._cache.in_use else None)
         notes = [Note(text="a service is taken over", details={"from": query.source})] if job.with_models else []
-        return [*notes, job, _answer(peer, self._copy)]
+        return [*notes, job, Send(target="down", peer=peer, message=self._copy)]
 
     def on_copied(self, event: Copied) -> list[Instruction]:
         """A part of the other edge's service has arrived."""
@@ -160,7 +159,3 @@ class Service:
                 return msgspec.structs.replace(copy, phase="failed", error=f"cannot load a model: {error}")
         self.moved_to = None
         return msgspec.structs.replace(copy, phase="done")
-
-
-def _answer(peer: bytes, message: Message) -> Send:
-    return Send(target="down", peer=peer, frames=to_frames(message))

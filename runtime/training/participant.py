@@ -22,9 +22,7 @@ from drlctl.runtime.training.secure.client import SecureClientRole
 from drlctl.runtime.training.secure.server import SecureServer
 from drlctl.runtime.training.split.client import SplitClient
 from drlctl.runtime.training.split.server import SplitServerRole
-from drlctl.runtime.transport.codecs.payload import Payload
-
-NO_PAYLOAD = Payload()
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 
 class Participant:

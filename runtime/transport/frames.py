@@ -13,7 +13,7 @@ tensors of the identity codec are read-only views of the received frames.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 import numpy as np
@@ -29,11 +29,13 @@ __all__ = [
     "MAX_FRAMES",
     "MAX_HEADER_BYTES",
     "MAX_TENSOR_BYTES",
+    "BytesOf",
     "Frame",
     "check_sizes",
     "from_frames",
     "num_bytes",
     "seal",
+    "sealed_bytes",
     "to_frames",
     "unseal",
 ]
@@ -43,6 +45,9 @@ MAX_FRAMES = 1 + MAX_TENSORS
 MAX_HEADER_BYTES = 64 * 1024
 HEADER_BYTES = 160
 """Estimated header size of a Work message (measured: 120 to 180)."""
+
+BytesOf = Callable[[Message, Payload], int]
+"""Returns the size of a message on the wire, like `sealed_bytes`."""
 
 _MAGIC = b"drl%d" % WIRE_VERSION
 
@@ -117,6 +122,11 @@ def check_sizes(frames: Sequence[Frame]) -> None:
 def num_bytes(frames: Sequence[Frame]) -> int:
     """Total size of the frames."""
     return sum(len(frame) for frame in frames)
+
+
+def sealed_bytes(message: Message, payload: Payload) -> int:
+    """Size of a message on the wire."""
+    return num_bytes(seal(message, payload))
 
 
 def _open(frames: Sequence[Frame]) -> _EncodedEnvelope:

@@ -76,10 +76,14 @@ class _Episode:
 
 
 class EmulatedLink:
-    """One direction of an emulated link, at its sender. Raises InvalidConfig for an unreadable trace."""
+    """One direction of an emulated link, at its sender. Raises InvalidConfig for an unreadable trace.
 
-    def __init__(self, rate: RateConfig, delay_s: float, jitter_s: float, link: str, direction: str) -> None:
+    `overhead_s`: the runtime's own time for a payload, which a simulator adds before the way up and after the way down.
+    """
+
+    def __init__(self, rate: RateConfig, delay_s: float, jitter_s: float, link: str, direction: str, overhead_s: float = 0.0) -> None:
         check_rate(rate)
+        self.overhead_s = overhead_s
         self._config, self._link, self._direction = rate, link, direction
         self.delay_s = delay_s
         self._jitter_s = jitter_s

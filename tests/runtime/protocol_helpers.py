@@ -2,17 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.energy.model import ComputePower, RadioPower
-from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Pong, StartEpisode, Submit, TensorSpec, Tier, Work
-from drlctl.runtime.node.device.machine import DeviceMachine, Fallback
+from drlctl.runtime.messages import (
+    Decision,
+    DeviceReport,
+    EpisodeStarted,
+    Message,
+    NodeTelemetry,
+    Observation,
+    Pong,
+    StartEpisode,
+    Submit,
+    TensorSpec,
+    Tier,
+    Work,
+)
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
+from drlctl.runtime.protocol.peers.handover import HandoverConfig
+from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.links import EmulatedLink
@@ -50,9 +72,67 @@ def make_identity(tier: Tier, slowdown: float = 1.0, max_waiting: int = 4) -> Id
     return Identity(name=tier, tier=tier, pid=1, slowdown=slowdown, max_waiting=max_waiting)
 
 
-def make_node(tier: Tier = "edge", *, upstream: bool = True, link: EmulatedLink | None = None, max_waiting: int = 4) -> NodeMachine:
+Decide = Callable[[Observation], Decision]
+
+
+class FixedFallback:
+    """A fallback from a function, which fits every version and learns nothing from reports."""
+
+    drift = ()
+
+    def __init__(self, decide: Decide) -> None:
+        self._decide = decide
+
+    def __call__(self, observation: Observation) -> Decision:
+        return self._decide(observation)
+
+    def check_version(self, manifest: Manifest) -> None:
+        return None
+
+    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
+        return None
+
+
+def server_of(
+    identity: Identity,
+    models: HostedModels,
+    up: Connection | None,
+    down: Downstream,
+    *,
+    neighbours: Sequence[Connection] = (),
+    handover: HandoverConfig | None = None,
+    trusts: Callable[[str], bool] = lambda address: False,
+    **of_node: Any,
+) -> ServerMachine:
+    """An edge or a cloud. `of_node`: options of its NodeMachine."""
+    return ServerMachine(NodeMachine(identity, models, Peers(up, neighbours), down, **of_node), handover, trusts)
+
+
+def device_of(
+    identity: Identity,
+    models: HostedModels,
+    up: Connection | None,
+    *,
+    max_in_flight: int,
+    decision_budget_s: float,
+    compute_power: ComputePower,
+    radio_power: RadioPower,
+    edges: tuple[Sequence[str], Callable[[str], bool]] | None = None,
+    **options: Any,
+) -> DeviceMachine:
+    """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
+    of_node = {name: options.pop(name) for name in ("cache", "model_memory") if name in options}
+    node = NodeMachine(identity, models, Peers(up), Downstream(None), power=(compute_power, radio_power), **of_node)
+    topology = Topology(
+        max_in_flight=max_in_flight, decision_budget_s=decision_budget_s, compute_power=compute_power, radio_power=radio_power
+    )
+    choice = EdgeChoice(identity.name, models.versions, node.peers, *edges) if edges is not None else None
+    return DeviceMachine(node, topology, edges=choice, **options)
+
+
+def make_node(tier: Tier = "edge", *, upstream: bool = True, link: EmulatedLink | None = None, max_waiting: int = 4) -> Machine:
     up = Connection(link, period_s=0.1, timeout_s=1.0) if upstream else None
-    node = NodeMachine(make_identity(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream(None))
+    node = server_of(make_identity(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream(None))
     if upstream:
         hear_from_above(node, 0.6)
     return node
@@ -61,7 +141,7 @@ def make_node(tier: Tier = "edge", *, upstream: bool = True, link: EmulatedLink 
 def make_device(
     *,
     upstream: bool = True,
-    fallback: Fallback | None = None,
+    fallback: Decide | None = None,
     controller: bool = False,
     max_in_flight: int = 4,
     radio_power: RadioPower | None = None,
@@ -69,7 +149,7 @@ def make_device(
     identity: Identity | None = None,
 ) -> DeviceMachine:
     up = Connection(None, period_s=0.1, timeout_s=1.0) if upstream else None
-    device = DeviceMachine(
+    device = device_of(
         identity or make_identity("device"),
         HostedModels([manifest or tiny_manifest()]),
         up,
@@ -77,7 +157,7 @@ def make_device(
         decision_budget_s=0.02,
         compute_power=ComputePower(busy_watts=5.0, idle_watts=3.0),
         radio_power=radio_power or RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
-        fallback=fallback,
+        fallback=FixedFallback(fallback) if fallback is not None else None,
         controller=CONTROLLER.decode() if controller else "",
     )
     if upstream:
@@ -85,7 +165,7 @@ def make_device(
     return device
 
 
-def hear_from_above(node: NodeMachine, at_s: float) -> None:
+def hear_from_above(node: Machine, at_s: float) -> None:
     telemetry = (NodeTelemetry(tier="edge", backlog_s=0.25, num_waiting=2), NodeTelemetry(tier="cloud", age_s=0.05))
     node.handle(received(Pong(sequence=0, nodes=telemetry), at_s=at_s, source="up"))
 
@@ -135,7 +215,7 @@ def tick(at_s: float) -> Tick:
     return Tick(at_s=at_s)
 
 
-def pass_time(node: NodeMachine, at_s: float, until_s: float) -> list[Instruction]:
+def pass_time(node: Machine, at_s: float, until_s: float) -> list[Instruction]:
     """The instructions of all ticks that are due from `at_s` to `until_s`, each in time."""
     out: list[Instruction] = node.handle(tick(at_s))
     while (due_s := max(node.next_tick_at_s, at_s)) <= until_s:

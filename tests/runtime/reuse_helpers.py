@@ -12,15 +12,26 @@ from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.codecs.payload import pack, unpack
-from tests.runtime.protocol_helpers import CONTROLLER, LOGITS, decision, hear_from_above, make_identity, received, sent, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    CONTROLLER,
+    LOGITS,
+    decision,
+    device_of,
+    hear_from_above,
+    make_identity,
+    received,
+    sent,
+    server_of,
+    tiny_manifest,
+)
 
 CACHE = CacheConfig()
 LOOK_S = 0.001
@@ -30,9 +41,9 @@ TOLD = (0.25, 0.5)
 POWER = ComputePower(busy_watts=5.0, idle_watts=3.0)
 
 
-def caching_node(cache: CacheConfig | None = CACHE, *, tier: Tier = "edge", manifest: Manifest | None = None) -> NodeMachine:
+def caching_node(cache: CacheConfig | None = CACHE, *, tier: Tier = "edge", manifest: Manifest | None = None) -> Machine:
     up = Connection(None, period_s=0.1, timeout_s=100.0) if tier == "edge" else None
-    node = NodeMachine(make_identity(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(None), cache=cache)
+    node = server_of(make_identity(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(None), cache=cache)
     if up is not None:
         hear_from_above(node, 0.6)
     return node
@@ -46,7 +57,7 @@ def caching_device(
     controller: bool = False,
     difficulty: DifficultyPredictor | None = None,
 ) -> DeviceMachine:
-    device = DeviceMachine(
+    device = device_of(
         make_identity("device"),
         HostedModels([manifest or tiny_manifest()]),
         Connection(None, period_s=0.1, timeout_s=100.0),
@@ -103,7 +114,7 @@ def looked(inspect: Inspect, at_s: float) -> Inspected:
     )
 
 
-def settle(node: NodeMachine, event: Event) -> list[Instruction]:
+def settle(node: Machine, event: Event) -> list[Instruction]:
     """Handle an event, and complete the Inspects that follow from it after LOOK_S."""
     out: list[Instruction] = []
     for item in node.handle(event):

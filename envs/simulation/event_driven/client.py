@@ -9,7 +9,8 @@ from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.workload import draw_requests
-from drlctl.runtime.messages import Decided, Decision, Message, Observation, StartEpisode, Submit
+from drlctl.runtime.messages import Decided, Decision, Observation, StartEpisode, Submit
+from drlctl.runtime.protocol.events import Send
 
 PREPARE_S = 0.5
 """Time between the order to start an episode and its time zero, as in envs/live/system.py."""
@@ -20,11 +21,9 @@ _DEVICE_SALT = 14
 class DeviceClient:
     """Sends the requests of one seed, and their decisions, to a device."""
 
-    device: SimulatedNode
-    """Set by the caller before the episode begins."""
-
-    def __init__(self, constants: SimulationConstants, clock: Clock, seed: int, index: int = 0) -> None:
+    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int = 0) -> None:
         """`index`: index of the device."""
+        self.device = device
         self._constants, self._clock, self._seed, self._index = constants, clock, seed, index
         self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples)
         self.inputs: dict[int, SimulatedInput] = {}
@@ -61,11 +60,13 @@ class DeviceClient:
 class OtherClient(DeviceClient):
     """The client of a further device, whose requests a policy decides."""
 
-    def __init__(self, constants: SimulationConstants, clock: Clock, seed: int, index: int) -> None:
+    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int) -> None:
         """`seed`: the episode's, from which the device's own seed is drawn."""
-        super().__init__(constants, clock, int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, index]).integers(2**31)), index)
+        own_seed = int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, index]).integers(2**31))
+        super().__init__(constants, clock, device, own_seed, index)
+        device.client = self._receive
 
-    def receive(self, message: Message) -> None:
+    def _receive(self, send: Send) -> None:
         """Decide a request if the device sends an observation; ignore other messages."""
-        if isinstance(message, Observation):
+        if isinstance(message := send.message, Observation):
             self.decide(message.request_id, self._constants.decide_for_others(message))

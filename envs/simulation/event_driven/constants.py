@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+
+import msgspec
 
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.predictor import Predictor
@@ -19,8 +22,9 @@ from drlctl.runtime.errors import InvalidProfile, SystemFailure
 from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredictor, ExitDifficulty
 from drlctl.runtime.messages import TIERS, Decision, Observation, Tier
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
-from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.raw import spec_of
 
 Decide = Callable[[Observation], Decision]
@@ -42,7 +46,6 @@ class SimulationConstants:
         spec = spec_of(self.examples.images[0]) if self.examples is not None else None
         manifests = tier_manifests(profile, split, spec)
         self.manifests: dict[Tier, TierManifest] = manifests
-        self.models = {tier: HostedModels([manifests[tier]]) for tier in TIERS}
         self.loading = profile.needed_loading() if any(map(scenario.topology.loads_late, TIERS)) else None
         self.payloads = SimulatedPayloads(profile, manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
@@ -50,9 +53,9 @@ class SimulationConstants:
         self._difficulty = self._predict_difficulty()
         self.inspectors = {tier: SimulatedInspector(profile, tier, self.difficulty_of) for tier in TIERS}
         self.difficulty = {profile.model: difficulty_predictor(profile)} if self._difficulty else {}
-        self.uplink = link_in_force(scenario.topology.uplink, profile.uplink)
-        self.wan = link_in_force(scenario.topology.wan, profile.wan)
-        self.neighbour = link_in_force(scenario.topology.neighbour, IDEAL_LINK)
+        self.topology = _simulated(scenario.topology, profile)
+        device = NodeConfig(name="device", tier="device", topology=self.topology, max_similarity=scenario.workload.max_similarity)
+        self.configs = node_configs(device, self.topology.num_devices)
         self.job = training_job(scenario, profile)
         self.background = background_decision(scenario.background, profile.model, profile.exit_ends)
         if self.background.variant not in profile.variants:
@@ -96,6 +99,13 @@ class SimulationConstants:
                 f"the profile of {profile.model!r} has no times of batches; measure it again, or set {tier}.batching.fixed_fraction"
             )
         return {name: fraction for name, fraction in measured.items() if fraction is not None}
+
+
+def _simulated(topology: Topology, profile: Profile) -> Topology:
+    """The topology with real links emulated at their measured speed, and with devices that wait for every decision."""
+    measured = {"uplink": profile.uplink, "wan": profile.wan, "neighbour": IDEAL_LINK}
+    links = {name: msgspec.structs.replace(link_in_force(getattr(topology, name), link), emulated=True) for name, link in measured.items()}
+    return msgspec.structs.replace(topology, **links, decision_budget_s=sys.float_info.max)
 
 
 def _least_cost(scenario: Scenario, profile: Profile, split: str) -> Decide:

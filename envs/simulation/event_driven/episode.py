@@ -13,17 +13,20 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.simulation.event_driven.client import PREPARE_S, DeviceClient, OtherClient
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
-from drlctl.envs.simulation.event_driven.topology import EDGE, SimulatedNodes
+from drlctl.envs.simulation.event_driven.topology import simulated_nodes
 from drlctl.envs.workload import BACKGROUND_ID, draw_background
-from drlctl.runtime.messages import Decision, Message, Observation, Outcome, TauSpec, Work
-from drlctl.runtime.protocol.task import DeviceTask
+from drlctl.runtime.messages import Decision, Observation, Outcome, Submit, TauSpec, Work
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.links import EmulatedLink
 
 BACKGROUND_BUDGET_S = 10.0
@@ -47,13 +50,14 @@ class Episode:
     def __init__(self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None) -> None:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._constants, self._clock = constants, Clock()
-        inputs: InputsConfig = constants.scenario.workload.inputs
-        self.nodes = SimulatedNodes(constants, self._clock, Pictures(inputs, constants.examples, seed), self._receive)
-        self._client = DeviceClient(constants, self._clock, seed)
-        self._client.device, self.requests = self.nodes.device, self._client.requests
-        self._others = [OtherClient(constants, self._clock, seed, index) for index in range(1, constants.scenario.topology.num_devices)]
-        for index, other in enumerate(self._others, start=1):
-            other.device = self.nodes.add_device(index, other.receive)
+        self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
+        first, *others = (self.nodes[config.name] for config in constants.configs if config.tier == "device")
+        assert isinstance(first.machine, DeviceMachine)
+        self._device = first.machine
+        self._client = DeviceClient(constants, self._clock, first, seed)
+        self._others = [OtherClient(constants, self._clock, device, seed, index) for index, device in enumerate(others, start=1)]
+        first.client = self._receive
+        self.requests = self._client.requests
         self._arrived: deque[ArrivedRequest] = deque()
         self._observed: set[int] = set()
         self._abandoned: set[int] = set()
@@ -96,18 +100,16 @@ class Episode:
 
     def _start_nodes(self, seed: int) -> float:
         """Start the nodes early enough for several pings before the episode.  Returns its time zero."""
-        constants, clock = self._constants, self._clock
-        period_s = constants.scenario.topology.telemetry_period_s
-        delays_s = constants.uplink.delay_s + constants.wan.delay_s + constants.neighbour.delay_s
+        topology = self._constants.topology
+        period_s = topology.telemetry_period_s
+        delays_s = topology.uplink.delay_s + topology.wan.delay_s + topology.neighbour.delay_s
         num_pings = math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3
         zero_s = 1.0 + num_pings * period_s  # not from 0 on, because state machines use time 0 for "never"
         phases_s = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(2 + len(self._others)) * period_s
-        memory = constants.profile.memory_bytes
-        nodes = self.nodes
-        hosts = [(nodes.cloud, "cloud", 0.0), *((edge, "edge", phases_s[1]) for edge in nodes.edges.values())]
-        hosts += [(other.device, "device", phase_s) for other, phase_s in zip(self._others, phases_s[2:], strict=True)]
-        for host, tier, phase_s in [*hosts, (nodes.device, "device", phases_s[0])]:
-            clock.at(1.0 + float(phase_s), host.begin, memory.get(tier, 0))
+        first_s, edges_s, *others_s = phases_s.tolist()
+        starts_s = [0.0, *[edges_s] * topology.num_edges, first_s, *others_s]
+        for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
+            self._clock.at(1.0 + start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.identity.tier, 0))
         return zero_s
 
     def _schedule(self, seed: int) -> None:
@@ -120,12 +122,15 @@ class Episode:
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
         """Schedule the training job from time zero to the last arrival."""
-        link, nodes = self._constants.uplink, self.nodes
+        link = self._constants.topology.uplink
+        uplink = self._device.node.peers.up
+        assert uplink is not None, "a simulated device has an edge"
         downlink = EmulatedLink(link.down_rate, link.delay_s, 0.0, "uplink", "down")
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
-        simulated = SimulatedJob(job, tau, self._clock, nodes.uplink, downlink, self._zero_s, last_s)
-        nodes.device_machine.job, nodes.device.interrupt = simulated, simulated.interrupt
+        simulated = SimulatedJob(job, tau, self._clock, uplink, downlink, self._zero_s, last_s)
+        self._device.job = simulated
+        self._client.device.interrupt = simulated.interrupt
         return simulated
 
     # ------------------------------------------------------------ background load
@@ -141,11 +146,14 @@ class Episode:
             fresh=True,
         )
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
-        self.nodes.edges[EDGE].receive("down", BACKGROUND_PEER, work, constants.background_payload(simulated_input))
+        self.nodes["edge"].receive("down", BACKGROUND_PEER, work, constants.background_payload(simulated_input))
 
     # ------------------------------------------------------------ messages from the device
 
-    def _receive(self, message: Message) -> None:
+    def _receive(self, send: Send) -> None:
+        message = send.message
+        if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownAnswers
+            message = msgspec.structs.replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
         match message:
             case Observation(request_id=request_id):
                 self._observed.add(request_id)
@@ -174,11 +182,12 @@ class Episode:
         """The observation of a request that needs no decision."""
         now_s, scenario = self._clock.now_s, self._constants.scenario
         expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
-        task = DeviceTask(
-            request_id=request_id, model=scenario.model, peer=b"", arrived_at_s=now_s, expires_at_s=expires_at_s,
+        request = DeviceRequest(
+            task=Task(request_id=request_id, model=scenario.model, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
+            submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
             difficulty=self._constants.difficulty_of(self._client.inputs[request_id].example),
-        )  # fmt: skip
-        return self.nodes.device_machine.observe(task, now_s)
+        )
+        return self._device.observer.observe(request, self._device.job.view(now_s), now_s)
 
     def _finish(self, outcome: Outcome) -> None:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""

@@ -13,9 +13,10 @@ import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.clock import Clock
-from drlctl.envs.simulation.event_driven.links import VirtualConnection
 from drlctl.envs.simulation.job_rounds import JobRounds
 from drlctl.runtime.messages import JobView, Round, TauSpec
+from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
 from drlctl.runtime.transport.links import EmulatedLink
@@ -34,7 +35,7 @@ class SimulatedJob:
         job: TrainingJob,
         tau: TauSpec | None,
         clock: Clock,
-        uplink: VirtualConnection,
+        uplink: Connection,
         downlink: EmulatedLink,
         start_s: float,
         last_s: float,
@@ -84,14 +85,18 @@ class SimulatedJob:
         self._clock.at(at_s + self._left_s, self._send, self._turn)
 
     def _send(self, turn: int) -> None:
-        """Send the update at the end of the local steps."""
+        """Send the update at the end of the local steps. No simulated node receives it."""
         now_s, number = self._clock.now_s, int(self.rounds.num_rounds[0])
         if turn != self._turn or now_s > self._last_s:
             return
         self._left_s = 0.0
         self._view.advance(number, int(self.rounds.tau_now[0]))
         self._sent_as = transfer_id = TRANSFER_BASE + number
-        landed_s = self._uplink.send_update(transfer_id, round(self.rounds.up_bytes), now_s)
+        link = self._uplink.link
+        assert link is not None, "simulated links are emulated"
+        num_bytes = round(self.rounds.up_bytes)
+        self._uplink.expect_ack(transfer_id, num_bytes, now_s, link.transfer(transfer_id, num_bytes, now_s))
+        landed_s = link.free_at_s + link.delay_s
         acknowledged_s = landed_s + self._downlink.delay_s
         self._clock.at(acknowledged_s, self._uplink.on_ack, transfer_id, acknowledged_s)
         self._clock.at(landed_s + self._job.aggregation_s, self._aggregate)
@@ -106,10 +111,11 @@ class SimulatedJob:
 
     # ------------------------------------------------------------ the controller's side
 
-    def decide(self, tau: int) -> None:
+    def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Use the tau of a decision from the next round on."""
         self.rounds.set_tau(np.array([tau]), np.array([True]))
         self._view.decide()
+        return []
 
     def view(self, at_s: float) -> JobView | None:
         """The device's view of the job; None before its first round."""

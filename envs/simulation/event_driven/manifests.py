@@ -21,8 +21,6 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
     of_tier: dict[Tier, Manifest]
     profiled: dict[str, VariantProfile]
     """Variant -> its measurements, for tiers that have only whole runs."""
-    version: str = ""
-    """That of the profile, because the simulator has no files to hash."""
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
         """Expected compute seconds on `tier`, from that tier's manifest.  Whole runs count without early exits."""
@@ -44,7 +42,7 @@ def tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None =
 
 def _with_others(manifest: Manifest, plain: dict[Tier, Manifest], profile: Profile) -> TierManifest:
     own = {name: getattr(manifest, name) for name in manifest.__struct_fields__}
-    return TierManifest(**own, of_tier=plain, profiled=profile.variants, version=profile.model_version)
+    return TierManifest(**own, of_tier=plain, profiled=profile.variants)
 
 
 def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:

@@ -4,55 +4,25 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import Pictures, SimulatedInspector
-from drlctl.envs.simulation.event_driven.links import NO_PAYLOAD, LocalMessage, SimulatedSend
 from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoader
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import (
-    DropHeld,
-    Event,
-    Inspect,
-    Instruction,
-    KeepFile,
-    Load,
-    Note,
-    ReadPart,
-    Received,
-    Run,
-    RunBatch,
-    Send,
-    Source,
-    Tick,
-    Unload,
-    UseControllers,
-)
-from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import unseal
-
-Receiver = Callable[[Message], None]
-"""Receives the messages of a device to its client and controller."""
-
-
-class Route(NamedTuple):
-    """The receiver of a message, and the sender as the receiver identifies it."""
-
-    host: SimulatedNode
-    source: Source
-    peer: bytes
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.protocol import events
+from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Source, Tick
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 
 class VirtualNode(ABC):
     """Sends events and Ticks to a state machine in virtual time. Subclasses perform its instructions."""
 
-    def __init__(self, clock: Clock, machine: NodeMachine) -> None:
+    def __init__(self, clock: Clock, machine: Machine) -> None:
         self.machine, self._clock = machine, clock
         self._tick_s = np.inf
 
@@ -88,17 +58,19 @@ class VirtualNode(ABC):
 class SimulatedNode(VirtualNode):
     """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in real time."""
 
-    def __init__(
-        self, clock: Clock, machine: NodeMachine, worker: Worker, inspector: SimulatedInspector, pictures: Pictures, receiver: Receiver
-    ) -> None:
-        """`receiver`: receives messages to clients and controllers."""
+    def __init__(self, clock: Clock, machine: Machine, worker: Worker, inspector: SimulatedInspector, pictures: Pictures) -> None:
         super().__init__(clock, machine)
-        self.routes: dict[tuple[Source, bytes], Route] = {}
+        self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
+        """Target and peer of a Send -> the node that receives it, and the source and peer that it sees."""
+        self.client: Callable[[Send], None] | None = None
+        """Receives a device's messages to its client and controller."""
         self.model_loader: SimulatedModelLoader | None = None
         """Executes jobs on model files; None if all models stay in memory."""
         self.interrupt: Callable[[float], None] | None = None
         """Called at the start of each run with the time of its end, to pause a training job."""
-        self._worker, self._inspector, self._pictures, self._receiver = worker, inspector, pictures, receiver
+        self._worker = worker
+        self._inspector = inspector
+        self._pictures = pictures
         self._tick_s = -np.inf
 
     def begin(self, memory_bytes: int) -> None:
@@ -109,25 +81,21 @@ class SimulatedNode(VirtualNode):
     def _perform(self, instruction: Instruction) -> None:
         now_s = self._clock.now_s
         match instruction:
-            case SimulatedSend():
-                self._deliver(instruction)
-            case Run():
-                self._compute(self._worker.compute(instruction, now_s))
-            case LocalMessage(message=message):
-                self._receiver(message)
             case Send():
-                self._deliver_encoded(instruction)
-            case RunBatch():
+                self._deliver(instruction)
+            case events.Run():
+                self._compute(self._worker.compute(instruction, now_s))
+            case events.RunBatch():
                 self._compute(self._worker.compute_batch(instruction, now_s))
-            case Inspect():
+            case events.Inspect():
                 self._later(self._inspector.inspect(instruction, self._pictures, now_s))
-            case Load() | Unload() | KeepFile() | ReadPart() if self.model_loader is not None:
+            case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart() if self.model_loader is not None:
                 self.model_loader.perform(instruction)
-            case UseControllers() | DropHeld():
+            case events.Connect() | events.DropHeld():
                 pass  # an episode has one controller, and nothing from an earlier one to drop
-            case Note(level="error"):
+            case events.Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {instruction.details}")
-            case Note():
+            case events.Note():
                 pass
             case _:
                 raise SystemFailure(f"the simulator does not support the instruction {type(instruction).__name__}")
@@ -140,19 +108,11 @@ class SimulatedNode(VirtualNode):
     def _later(self, event: Event) -> None:
         self._clock.at(event.at_s, self.handle, event)
 
-    def _deliver_encoded(self, send: Send) -> None:
-        """Deliver an encoded message.  These are few, such as EpisodeStarted."""
-        message = unseal(send.frames)[0]
-        route = self.routes.get((send.target, send.peer))
-        if route is None:
-            self._receiver(message)
-        else:
-            self._clock.at(self._clock.now_s, route.host.receive, route.source, route.peer, message)
-
-    def _deliver(self, send: SimulatedSend) -> None:
-        route = self.routes.get((send.target, send.peer))
-        if route is not None:
-            self._clock.at(
-                max(send.release_at_s, self._clock.now_s),
-                route.host.receive, route.source, route.peer, send.message, send.payload, send.num_bytes,
-            )  # fmt: skip
+    def _deliver(self, send: Send) -> None:
+        receiver = self.receivers.get((send.target, send.peer))
+        if receiver is not None:
+            node, source, peer = receiver
+            at_s = max(send.release_at_s, self._clock.now_s)
+            self._clock.at(at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes)
+        elif self.client is not None:
+            self.client(send)

@@ -8,11 +8,17 @@ import numpy as np
 
 from drlctl.envs.cost.exit_paths import right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.messages import Decision, Tier
+from drlctl.runtime.node.device.outcomes import read_answer
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch
+from drlctl.runtime.protocol.reuse.streams import ExitAnswer
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
+
+MAX_READ = 10_000
+"""Most logits whose meaning is kept. Answers from a cache are new objects each time."""
 
 
 class RunCost(NamedTuple):
@@ -41,6 +47,7 @@ class KnownAnswers:
             answers, self._labels = np.arange(2 * num_examples, dtype=np.float32)[:, None], 2 * np.arange(num_examples)
         self._answers = [pack([row]) for row in answers[:, None]]
         self._right: dict[tuple[Decision, int], list[bool]] = {}
+        self._read: dict[tuple[int, int], tuple[Payload, ExitAnswer | None]] = {}
 
     def label(self, example: int) -> int:
         """The right class, or the number of the right answer."""
@@ -53,6 +60,15 @@ class KnownAnswers:
             self._right[key] = right_answers(self._profile, decision, exit, self._split).astype(bool).tolist()
         wrong = not self._right[key][example]
         return self._answers[(self.label(example) + wrong) % len(self._answers)]
+
+    def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
+        """Like `read_answer`, but only once for the same logits. They are kept, so that no other object gets their id."""
+        key = id(logits), exit
+        if key not in self._read:
+            if len(self._read) >= MAX_READ:
+                self._read.clear()
+            self._read[key] = logits, read_answer(manifest, variant, exit, logits)
+        return self._read[key][1]
 
 
 class Worker:

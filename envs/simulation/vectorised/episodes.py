@@ -14,7 +14,7 @@ from drlctl.envs.simulation.vectorised.background import Background
 from drlctl.envs.simulation.vectorised.links import Pace, draw_pace
 from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.envs.workload import draw_background, draw_requests
-from drlctl.runtime.node.device.machine import ARRIVAL_SMOOTHING_S
+from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.transport.link_rates import jitter_fraction
 
 _PHASE_SALT = 13

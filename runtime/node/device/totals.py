@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import Counter
 
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, DecidedBy, DecisionCount, LatencyCounts, Status
-from drlctl.runtime.protocol.task import DeviceTask
+from drlctl.runtime.node.device.request import DeviceRequest
 
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
@@ -23,13 +23,12 @@ class EndedRequests:
         self._latencies = [0] * (len(LATENCY_BOUNDS_S) + 1)
         self._total_s = 0.0
 
-    def add(self, task: DeviceTask, status: Status, latency_s: float) -> None:
+    def add(self, request: DeviceRequest, status: Status, latency_s: float) -> None:
         """Count a request that has ended."""
-        if task.decision is not None:
-            decision = task.decision
-            kind = (decision.model, decision.variant, decision.exit, task.computes_on, task.decided_by, status)
+        if (decision := request.task.decision) is not None:
+            kind = (decision.model, decision.variant, decision.exit, request.computes_on, request.decided_by, status)
             if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
-                kind = (decision.model, "other", 0, (False, False, False), task.decided_by, status)
+                kind = (decision.model, "other", 0, (False, False, False), request.decided_by, status)
             self._kinds[kind] += 1
         if status == "ok":
             self._latencies[bisect_left(LATENCY_BOUNDS_S, latency_s)] += 1

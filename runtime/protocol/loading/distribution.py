@@ -12,8 +12,8 @@ from drlctl.runtime.protocol.loading.downloads import Downloads, Trouble
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.loading.segments import Loading
 from drlctl.runtime.protocol.loading.uploads import Uploads
-from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 
 DistributionEvent = Loaded | FileKept | PartRead
 
@@ -26,12 +26,12 @@ class Distribution:
         models: HostedModels,
         manifests: Mapping[str, StoredFile],
         model_memory: ModelMemory | None,
-        upstream: Connection | None,
+        peers: Peers,
         downstream: Downstream,
     ) -> None:
-        self._up, self._manifests, self._model_memory = upstream, dict(manifests), model_memory
-        self._downloads = Downloads(upstream)
-        self._uploads = Uploads(self._manifests, upstream, downstream, self._downloads)
+        self._peers, self._manifests, self._model_memory = peers, dict(manifests), model_memory
+        self._downloads = Downloads(peers)
+        self._uploads = Uploads(self._manifests, peers, downstream, self._downloads)
         self._everything = tuple(sorted(f"{manifest.model}/{variant}" for manifest in models for variant in manifest.variants))
         self.loading = Loading(model_memory, self._downloads) if model_memory is not None else None
 
@@ -78,7 +78,7 @@ class Distribution:
     def tick(self, at_s: float) -> list[Instruction]:
         """Repeat overdue requests, or give up if the node above is unreachable."""
         out = self._downloads.tick(at_s)
-        if self._up is not None and not self._up.reachable(at_s):
+        if self._peers.up is not None and not self._peers.up.is_reachable:
             out += self._uploads.lost(at_s)
         return out + self._settle(at_s)
 

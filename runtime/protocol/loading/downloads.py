@@ -16,7 +16,7 @@ import numpy as np
 
 from drlctl.runtime.messages import CHUNK_BYTES, MAX_FILE_BYTES, Chunk, ChunkQuery, NotHereReason, Status
 from drlctl.runtime.protocol.events import FileKept, Instruction, KeepFile
-from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
@@ -60,8 +60,8 @@ class _Fetch:
 class Downloads:
     """Downloads from the node above. `take_ended` returns those that have ended."""
 
-    def __init__(self, upstream: Connection | None) -> None:
-        self._up = upstream
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
         self._fetches: dict[str, _Fetch] = {}
         self._wait_s = ASK_AGAIN_S
         """The last download's wait for a chunk, with which the next one starts."""
@@ -72,10 +72,10 @@ class Downloads:
         """Start to download a file unless it is being downloaded. `num_bytes`: its size, if known."""
         if sha256 in self._fetches:
             return []
-        if self._up is None:
+        if self._peers.up is None:
             self._end(sha256, Trouble(reason="unknown", message=f"file {sha256[:12]} is not here, and there is no node above"))
             return []
-        if not self._up.reachable(at_s):
+        if not self._peers.up.is_reachable:
             self._end(sha256, Trouble(reason="peer_lost", message=f"file {sha256[:12]} is not here, and the node above is unreachable"))
             return []
         self._fetches[sha256] = _Fetch(num_bytes, RetransmissionTimer(ASK_AGAIN_S, self._wait_s, MAX_ACTIVE))
@@ -133,9 +133,9 @@ class Downloads:
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Request overdue chunks again. If the node above is unreachable, all downloads fail."""
-        if not self._fetches or self._up is None:
+        if not self._fetches or self._peers.up is None:
             return []
-        if not self._up.reachable(at_s):
+        if not self._peers.up.is_reachable:
             for sha256 in [sha256 for sha256, fetch in self._fetches.items() if not fetch.keeping]:
                 self._end(sha256, Trouble(reason="peer_lost", message=f"lost the node above while it sent file {sha256[:12]}"))
             return []
@@ -162,13 +162,13 @@ class Downloads:
         return self._query(sha256, fetch, at_s)
 
     def _query(self, sha256: str, fetch: _Fetch, at_s: float) -> Instruction:
-        assert self._up is not None, "nothing is fetched without a node above"
-        return self._up.control(ChunkQuery(sha256=sha256, offset=fetch.num_received), at_s)
+        assert self._peers.up is not None, "nothing is fetched without a node above"
+        return self._peers.up.control(ChunkQuery(sha256=sha256, offset=fetch.num_received), at_s)
 
     def _wrong(self, sha256: str, fetch: _Fetch, what: str, at_s: float) -> list[Instruction]:
         """Wrong bytes arrived: start again, and fail after the last attempt."""
         self.counters["wrong_files"] += 1
-        if fetch.attempt < ATTEMPTS and self._up is not None and self._up.reachable(at_s):
+        if fetch.attempt < ATTEMPTS and self._peers.up is not None and self._peers.up.is_reachable:
             again = self._fetches[sha256] = _Fetch(fetch.num_bytes, fetch.timer, attempt=fetch.attempt + 1)
             return [self._ask(sha256, again, at_s)]
         self._end(sha256, Trouble(reason="corrupt", message=f"the node above sent wrong bytes for file {sha256[:12]}: {what}"))

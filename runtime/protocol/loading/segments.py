@@ -66,8 +66,10 @@ class Loading:
         self._model_memory.use(segments)
         return True
 
-    def wait(self, token: Waiting, segments: tuple[Segment, ...]) -> Trouble | None:
-        """Append to the queue; `step` continues. Returns a Trouble if the segments are larger than the memory."""
+    def wait(self, token: Waiting, segments: tuple[Segment, ...], max_waiting: int) -> Trouble | None:
+        """Append to the queue; `step` continues. Returns a Trouble if it is full, or if the segments are larger than the memory."""
+        if self.num_waiting >= max_waiting:
+            return Trouble(reason="overload", message=f"{self.num_waiting} requests and measurements wait for models already")
         needed, most = self._model_memory.needed_bytes(segments), self._model_memory.max_bytes
         if most is not None and needed > most:
             return Trouble(reason="overload", message=f"the model files need {needed} bytes, model_memory_bytes is {most}")

@@ -12,8 +12,8 @@ from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.messages import CHUNK_BYTES, MAX_FILE_BYTES, Chunk, ChunkQuery, ManifestFound, ManifestQuery, NotHere, NotHereReason
 from drlctl.runtime.protocol.events import Instruction, PartRead, ReadPart
 from drlctl.runtime.protocol.loading.downloads import Downloads, Trouble
-from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_ASKED_FOR = 64
@@ -23,10 +23,8 @@ MAX_ASKED_FOR = 64
 class Uploads:
     """Answers queries from nodes below. `manifests`: model -> its manifest file."""
 
-    def __init__(
-        self, manifests: Mapping[str, StoredFile], upstream: Connection | None, downstream: Downstream, downloads: Downloads
-    ) -> None:
-        self._manifests, self._up, self._down, self._downloads = manifests, upstream, downstream, downloads
+    def __init__(self, manifests: Mapping[str, StoredFile], peers: Peers, downstream: Downstream, downloads: Downloads) -> None:
+        self._manifests, self._peers, self._down, self._downloads = manifests, peers, downstream, downloads
         self._asking_models: dict[str, set[bytes]] = {}
         self._asking_files: dict[str, dict[bytes, ReadPart]] = {}
         self.counters: Counter[str] = Counter()
@@ -39,15 +37,15 @@ class Uploads:
         if file is not None:
             found = ManifestFound(model=query.model, sha256=file.sha256, num_bytes=file.num_bytes)
             return [self._down.control(peer, found, at_s)]
-        if self._up is None or not self._up.reachable(at_s):
-            reason: NotHereReason = "unknown" if self._up is None else "peer_lost"
+        if self._peers.up is None or not self._peers.up.is_reachable:
+            reason: NotHereReason = "unknown" if self._peers.up is None else "peer_lost"
             return [self._refuse(peer, query.model, Trouble(reason=reason, message=self._unknown(query.model)), at_s)]
         if query.model not in self._asking_models and len(self._asking_models) >= MAX_ASKED_FOR:
             return [
                 self._refuse(peer, query.model, Trouble(reason="overload", message=f"{MAX_ASKED_FOR} models are being looked up"), at_s)
             ]
         self._asking_models.setdefault(query.model, set()).add(peer)
-        return [self._up.control(query, at_s)]
+        return [self._peers.up.control(query, at_s)]
 
     def on_manifest_found(self, found: ManifestFound, at_s: float) -> list[Instruction]:
         """The node above has the model: forward its answer."""
@@ -99,7 +97,7 @@ class Uploads:
         self.counters["shared_bytes"] += len(data)
         chunk = Chunk(sha256=part.sha256, offset=part.offset, num_bytes=num_bytes)
         payload = pack([np.asarray(memoryview(data))])
-        return self._down.payload(part.peer, -1 - part.offset // CHUNK_BYTES, chunk, payload, at_s)[0]
+        return self._down.payload(part.peer, -1 - part.offset // CHUNK_BYTES, chunk, payload, at_s)
 
     def _refuse(self, peer: bytes, name: str, trouble: Trouble, at_s: float) -> Instruction:
         self.counters["refused_files"] += 1

@@ -1,6 +1,4 @@
-"""Failover of a device: it avoids tiers that fail for a while, and limits how many requests it tries again.
-
-Each tier has a circuit breaker:
+"""Circuit breakers, with which a device avoids failing tiers for a while.
 
     closed --- the tier is lost, or MAX_FAILURES requests in a row fail there ---> open: policies see the tier as unreachable
     open   --- after each pause, and each is twice as long as the last -----------> one request may try the tier
@@ -19,8 +17,6 @@ from drlctl.runtime.messages import NodeTelemetry, Tier
 MAX_FAILURES = 3
 """Failed requests in a row after which a tier is avoided."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
-RETRIES_PER_REQUEST = 0.1
-"""Share of the requests that may be tried again in the long run. More would add load just when fewer nodes are left."""
 
 
 @dataclass(slots=True)
@@ -50,38 +46,21 @@ class Breaker:
         return True
 
 
-class Failover:
-    """The breakers of edge and cloud, and the budget for trying requests again."""
+class Breakers:
+    """The breakers of a peer and of the tiers above it."""
 
-    def __init__(self, max_retries: int) -> None:
-        """`max_retries`: requests that may be tried again at once, such as all that are in flight when a tier is lost."""
+    def __init__(self) -> None:
         self._breakers: dict[Tier, Breaker] = {}
         """Of tiers where requests have failed since the last answer."""
-        self._max_retries = self._retries = float(max_retries)
-
-    def accepted(self) -> None:
-        """The device accepted a request."""
-        self._retries = min(self._max_retries, self._retries + RETRIES_PER_REQUEST)
-
-    def take_retry(self) -> bool:
-        """Use a part of the budget; False if it is spent."""
-        if self._retries < 1:
-            return False
-        self._retries -= 1
-        return True
 
     def failed(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
         self._breakers.setdefault(tier, Breaker()).failed(at_s, is_lost=is_lost)
 
-    def answered(self, tier: Tier) -> None:
-        """A request was answered with the tier's help."""
-        if self._breakers:
+    def answered(self, tiers: Iterable[Tier]) -> None:
+        """A request was answered with the help of these tiers."""
+        for tier in tiers:
             self._breakers.pop(tier, None)
-
-    def forget(self) -> None:
-        """The device has another edge, where nothing has failed yet."""
-        self._breakers.clear()
 
     def reported(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
         """Reports arrived. A lost tier that has sent one since is back."""

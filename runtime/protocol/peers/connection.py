@@ -8,13 +8,12 @@ from typing import Literal, NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import NOBODY, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
 from drlctl.runtime.protocol.admission import CURRENT_S, Lag
 from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
 from drlctl.runtime.transport.codecs.payload import Payload, pack
-from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes, seal, to_frames
+from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
 from drlctl.runtime.transport.links import PROBE_BYTES, EmulatedLink, LinkEstimator, Transfer
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
@@ -43,30 +42,39 @@ class _OnTheWay(NamedTuple):
 
 
 class Connection:
-    """The connection to a node that takes work: the node above, or a neighbour. Its methods return Send instructions.
+    """The connection to the peer at the address `name`. Its methods return Send instructions.
 
-    `name` is the peer of the instructions, and distinguishes neighbours. The node is lost when its connection closes, or when nothing
-    arrives from it for `timeout_s` and four times the deviation of its round-trip times. Time in which this process itself did not run
-    does not count.
+    The peer is lost when its connection closes, or when nothing arrives from it for `timeout_s` and four times the deviation of its
+    round-trip times. Time in which this process itself did not run does not count.
     """
 
-    def __init__(self, link: EmulatedLink | None, period_s: float, timeout_s: float, target: Source = "up", name: bytes = b"") -> None:
-        self._link, self._target, self.name = link, target, name
-        self._period_s, self._timeout_s = period_s, timeout_s
+    def __init__(
+        self,
+        link: EmulatedLink | None,
+        period_s: float,
+        timeout_s: float,
+        target: Source = "up",
+        name: bytes = b"",
+        bytes_of: BytesOf = sealed_bytes,
+    ) -> None:
+        self.link = link
+        """None for a real link."""
+        self.target: Source = target
+        self.name = name
+        self.estimator = LinkEstimator()
+        self.others_load = 0.0
+        """As in the last Pong."""
+        self._period_s = period_s
+        self._timeout_s = timeout_s
+        self._bytes_of = bytes_of
         self._notes: list[Note] = []
         self._sequence = 0
-        self._reset()
-
-    def _reset(self) -> None:
-        self.estimator = LinkEstimator()
         self._has_loss = False
         self._nodes: tuple[NodeTelemetry, ...] = ()
         self._links: tuple[LinkView, ...] = ()
         self._pong_at_s = 0.0
         self._acknowledged: tuple[float, int, float] | None = None
         """Backlog, number of waiting jobs and time of the last acknowledgement, if that is newer than the last Pong."""
-        self.others_load = 0.0
-        """As in the last Pong."""
         self._heard_at_s: float | None = None
         """None while the node is unreachable."""
         self._leaving: Literal["no", "yes", "released"] = "no"
@@ -78,70 +86,66 @@ class Connection:
         self._on_the_way: dict[int, _OnTheWay] = {}
         self._lag = Lag()
 
-    def switch(self, name: bytes, at_s: float) -> None:
-        """Lead to another node, and forget what is known about the present one."""
-        self._reset()
-        self.name, self._next_ping_at_s = name, at_s
+    def leading_to(self, name: bytes) -> Connection:
+        """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
+        connection = Connection(self.link, self._period_s, self._timeout_s, self.target, name, self._bytes_of)
+        connection._sequence = self._sequence
+        return connection
 
     def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
         """Take work before the first heartbeat, because the node has just reported this in another way."""
         self._store(pong, at_s)
-        if self._link is not None:  # the report has skipped the emulated delay
-            round_trip_s += 2 * (self._link.control_arrives_at_s(at_s) - at_s)
+        if self.link is not None:  # the report has skipped the emulated delay
+            round_trip_s += 2 * (self.link.control_arrives_at_s(at_s) - at_s)
         self.estimator.on_pong(round_trip_s)
         self._heard_at_s, self._lost_at_s = at_s, at_s + self._timeout_s + round_trip_s
 
     def restart_link(self, client: Client, seed: int) -> None:
         """Start a client's episode: its payloads follow another rate trace, and the rate is measured again."""
-        if self._link is not None:
-            self._link.restart(seed, client.epoch_s, client.number)
+        if self.link is not None:
+            self.link.restart(seed, client.epoch_s, client.number)
         self.estimator.is_current = False
         self.forget_transfers(client.number)
 
-    @property
-    def emulated(self) -> bool:
-        """Whether the link is emulated."""
-        return self._link is not None
-
     # ------------------------------------------------------------ sending
 
-    def payload(self, request_id: int, message: Message, payload: Payload, at_s: float) -> tuple[Send, int, float | None]:
-        """Send a payload. Returns the instruction, the bytes, and the sending time if the link is emulated."""
-        frames = seal(message, payload)
-        size = num_bytes(frames)
-        transfer = self._link.transfer(request_id, size, at_s) if self._link is not None else None
-        self._set_out(request_id, size, at_s, transfer)
-        send = Send(
-            target=self._target,
+    def payload(self, request_id: int, message: Message, payload: Payload, at_s: float) -> Send:
+        """Send a payload."""
+        size = self._bytes_of(message, payload)
+        transfer = self.link.transfer(request_id, size, at_s + self.link.overhead_s) if self.link is not None else None
+        self.expect_ack(request_id, size, at_s, transfer)
+        return Send(
+            target=self.target,
             peer=self.name,
-            frames=frames,
+            message=message,
+            payload=payload,
             release_at_s=transfer.arrives_at_s if transfer is not None else 0.0,
             request_id=request_id,
+            num_bytes=size,
+            sending_s=transfer.sending_s if transfer is not None else size / self.estimator.rate_bytes_per_s,
         )
-        return send, size, transfer.sending_s if transfer is not None else None
 
     def control(self, message: Message, at_s: float, *, past_emulation: bool = False) -> Send:
         """Send a control message; `past_emulation`: without emulated delay."""
-        emulate = self._link is not None and not past_emulation
-        release_at_s = self._link.control_arrives_at_s(at_s) if emulate and self._link is not None else 0.0
-        return Send(target=self._target, peer=self.name, frames=to_frames(message), release_at_s=release_at_s)
+        release_at_s = self.link.control_arrives_at_s(at_s) if self.link is not None and not past_emulation else 0.0
+        return Send(target=self.target, peer=self.name, message=message, release_at_s=release_at_s)
 
     def sending_s(self, request_id: int, num_bytes: int, at_s: float) -> float:
         """Expected seconds to send a payload, without waiting; 0 if the rate was not measured lately."""
-        if self._link is not None:
-            return self._link.sending_s(request_id, num_bytes, at_s)
+        if self.link is not None:
+            return self.link.sending_s(request_id, num_bytes, at_s)
         return self.estimator.least_sending_s(num_bytes) if at_s - self.estimator.acknowledged_at_s <= CURRENT_S else 0.0
 
     def sending_until_s(self, request_id: int, num_bytes: int, at_s: float, until_s: float) -> float:
         """The same for a payload that has left at `until_s`. `at_s`: the present."""
-        if self._link is not None:
-            return self._link.sending_until_s(request_id, num_bytes, until_s)
+        if self.link is not None:
+            return self.link.sending_until_s(request_id, num_bytes, until_s)
         return self.sending_s(request_id, num_bytes, at_s)
 
     def wait_s(self, at_s: float) -> float:
         """Expected seconds until earlier payloads have left."""
-        if self._link is not None:
-            return max(0.0, self._link.free_at_s - at_s)
+        if self.link is not None:
+            return self.link.overhead_s + max(0.0, self.link.free_at_s - (at_s + self.link.overhead_s))
         return sum(self.sending_s(NOBODY, transfer.num_bytes, at_s) for transfer in self._on_the_way.values())
 
     def lag_s(self, left_s: float, at_s: float) -> float:
@@ -155,7 +159,8 @@ class Connection:
         left_s = max(0.0, expires_at_s - at_s - wait_s - sending_s - 2 * self.estimator.delay_s)
         return left_s - self.lag_s(left_s, at_s)
 
-    def _set_out(self, transfer_id: int, size_bytes: int, at_s: float, transfer: Transfer | None) -> None:
+    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float, transfer: Transfer | None) -> None:
+        """A payload is on the link. `transfer`: its times, if the link is emulated."""
         self.estimator.on_sent(transfer_id, size_bytes, at_s, transfer.sending_s if transfer is not None else None)
         if transfer is not None:
             back_at_s = transfer.arrives_at_s + self.estimator.delay_s
@@ -181,7 +186,7 @@ class Connection:
         sends = [self._ping(at_s)]
         longest_s = CONFIRM_AFTER_S if self.estimator.has_dropped else PROBE_AFTER_S
         is_old = not self.estimator.is_current or self.estimator.age_s(at_s) > longest_s
-        if self.reachable(at_s) and not self._on_the_way and is_old:
+        if self.is_reachable and not self._on_the_way and is_old:
             sends.append(self.probe(at_s))
         return sends
 
@@ -210,13 +215,13 @@ class Connection:
     def _ping(self, at_s: float) -> Send:
         self._sequence += 1
         self._pinged[self._sequence] = at_s
-        return self.control(Ping(sequence=self._sequence, beside=self._target == "neighbour"), at_s)
+        return self.control(Ping(sequence=self._sequence, beside=self.target == "neighbour"), at_s)
 
     def probe(self, at_s: float) -> Send:
         """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
         self._sequence += 1
-        ping = Ping(sequence=self._sequence, beside=self._target == "neighbour")
-        return self.payload(-self._sequence, ping, PROBE, at_s)[0]
+        ping = Ping(sequence=self._sequence, beside=self.target == "neighbour")
+        return self.payload(-self._sequence, ping, PROBE, at_s)
 
     # ------------------------------------------------------------ receiving
 
@@ -319,17 +324,19 @@ class Connection:
 
     # ------------------------------------------------------------ views
 
-    def reachable(self, at_s: float) -> bool:
+    @property
+    def is_reachable(self) -> bool:
         """Whether the node is connected and has not been silent for too long, as `tick` found last."""
         return self._heard_at_s is not None
 
-    def takes_work(self, at_s: float) -> bool:
+    @property
+    def takes_work(self) -> bool:
         """Whether the node is reachable and will not stop."""
-        return self.reachable(at_s) and self._leaving == "no"
+        return self._heard_at_s is not None and self._leaving == "no"
 
     def telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
         """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""
-        if not self.takes_work(at_s):
+        if not self.takes_work:
             return ()
         extra_s = at_s - self._pong_at_s + self.estimator.delay_s
         nodes = [msgspec.structs.replace(node, age_s=node.age_s + extra_s) for node in self._nodes]
@@ -339,10 +346,10 @@ class Connection:
             nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
         return tuple(nodes)
 
-    def other_version(self, manifest: Manifest, *, with_cloud: bool) -> NodeTelemetry | None:
+    def other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
         """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
         for node in self._nodes:
-            if node.versions.get(manifest.model, manifest.version) != manifest.version and (with_cloud or node.tier != "cloud"):
+            if node.versions.get(model, version) != version and (with_cloud or node.tier != "cloud"):
                 return node
         return None
 
@@ -370,13 +377,4 @@ class Connection:
             overdue_s=self.estimator.overdue_s(at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimator.delay_s
-        above = tuple(
-            LinkView(
-                rate_bytes_per_s=link.rate_bytes_per_s,
-                delay_s=link.delay_s,
-                outstanding_bytes=link.outstanding_bytes,
-                age_s=link.age_s + extra_s,
-            )
-            for link in self._links
-        )
-        return (own, *above)
+        return (own, *(msgspec.structs.replace(link, age_s=link.age_s + extra_s, overdue_s=0.0) for link in self._links))

@@ -9,7 +9,7 @@ from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.protocol.clients import Client
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import num_bytes, seal, to_frames
+from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 from drlctl.runtime.transport.links import EmulatedLink
 
 PRESENT_S = 1.0
@@ -18,6 +18,8 @@ SHORTEST_COUNT_S = 0.004
 """Heartbeats that are closer than this were held up together. The time between them is too short to measure a load."""
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
+
+MakeLink = Callable[[], EmulatedLink]
 
 
 @dataclass(slots=True)
@@ -39,8 +41,10 @@ class Downstream:
     `make_link` and `make_beside` create the emulated links to a node below and to a neighbour; None: real links.
     """
 
-    def __init__(self, make_link: Callable[[], EmulatedLink] | None, make_beside: Callable[[], EmulatedLink] | None = None) -> None:
-        self._make_link, self._make_beside = make_link, make_beside
+    def __init__(self, make_link: MakeLink | None, make_beside: MakeLink | None = None, bytes_of: BytesOf = sealed_bytes) -> None:
+        self._make_link = make_link
+        self._make_beside = make_beside
+        self._bytes_of = bytes_of
         self._nodes: dict[bytes, _Node] = {}
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
@@ -112,11 +116,11 @@ class Downstream:
         """Send a control message. `request_id`: local id of the request that it is about."""
         link = self.link_to(peer)
         release_at_s = link.control_arrives_at_s(at_s) if link is not None else 0.0
-        return Send(target="down", peer=peer, frames=to_frames(message), release_at_s=release_at_s, request_id=request_id)
+        return Send(target="down", peer=peer, message=message, release_at_s=release_at_s, request_id=request_id)
 
-    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> tuple[Send, int]:
-        """Send a payload. Returns the instruction and the bytes."""
-        frames = seal(message, payload)
-        size, link = num_bytes(frames), self.link_to(peer)
-        release_at_s = link.transfer(transfer_id, size, at_s).arrives_at_s if link is not None else 0.0
-        return Send(target="down", peer=peer, frames=frames, release_at_s=release_at_s, request_id=transfer_id), size
+    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Send:
+        """Send a payload."""
+        size = self._bytes_of(message, payload)
+        link = self.link_to(peer)
+        due_s = link.transfer(transfer_id, size, at_s).arrives_at_s + link.overhead_s if link is not None else 0.0
+        return Send(target="down", peer=peer, message=message, payload=payload, release_at_s=due_s, request_id=transfer_id, num_bytes=size)

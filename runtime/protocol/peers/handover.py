@@ -20,7 +20,7 @@ from collections.abc import Mapping
 import msgspec
 
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.messages import LinkView
+from drlctl.runtime.messages import LinkView, NodeTelemetry
 from drlctl.runtime.messages.common import NotNegative
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
@@ -33,6 +33,19 @@ class HandoverConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     def __post_init__(self) -> None:
         check_ranges(self)
+
+
+def expected_wait_s(node: NodeTelemetry, tenant: str) -> float:
+    """Expected seconds that a tenant's next job waits on a node, from its report of `age_s` ago.
+
+    On a node with several tenants, each other tenant is served before this one for at most as long as this one's own jobs take, as if
+    all weights were equal. Reports do not contain the weights.
+    """
+    backlog_s = node.backlog_s
+    lanes = {lane.tenant: lane.backlog_s for lane in node.tenants}
+    if tenant in lanes:
+        backlog_s -= sum(max(0.0, other_s - lanes[tenant]) for other_s in lanes.values())
+    return max(0.0, backlog_s - node.age_s)
 
 
 def neighbour_finish_s(link: LinkView, num_bytes: int, wait_s: float, expected_s: float) -> float:

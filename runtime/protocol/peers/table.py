@@ -1,65 +1,141 @@
-"""A neighbour: an edge to which this edge may offload work, and an estimate of its current load."""
+"""The table of peers: the nodes to which this one may send work.
+
+A device's peers are its edges. It uses one of them, which is the node above, and keeps the others ready (edge_choice.py).
+An edge's peers are the cloud, which is the node above, and its neighbours (handover.py). The cloud has none.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Pong, Work, client_of
+from drlctl.runtime.messages import Ack, Decision, Offer, Pong, Work, client_of, local_id, request_id_of
 from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.handover import neighbour_finish_s
-from drlctl.runtime.protocol.queue.estimates import expected_wait_s
-from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.protocol.peers.handover import expected_wait_s, neighbour_finish_s
+from drlctl.runtime.protocol.task import Handover, Task
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
 
 
-class Neighbour:
-    """One neighbour, from the view of the edge that offloads work.
+@dataclass(slots=True, eq=False)
+class Peer:
+    """What a node knows about one peer."""
 
-    The edge may offload many requests between two reports of the neighbour. Each counts as waiting there until a report arrives that
-    includes it: the first one after its acknowledgement, because both come over the same connection.
-    """
+    connection: Connection
+    """Whether it is reachable, the speed of its link, and its latest reports: backlog, pace and versions of models."""
+    held: dict[int, Task] = field(default_factory=dict)
+    """The requests that it has now, by local id. A message about another id belongs to a request that has ended."""
+    breakers: Breakers = field(default_factory=Breakers)
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self._unreported_s: dict[int, float] = {}
-        self._arrived: set[int] = set()
+    unreported_s: dict[int, float] = field(default_factory=dict)
+    """Of a neighbour: expected seconds of the requests that its latest report does not include."""
+    acknowledged: set[int] = field(default_factory=set)
+    """Those of them that the next report includes, because it comes over the same connection as their acknowledgements."""
+
+    is_trusted: bool = True
+    """Whether a device may connect to this edge. The following fields are also those of a device's edges."""
+    is_open: bool = False
+    """Whether there is a connection. With keys, both sides have then proved theirs."""
+    offer: Offer | None = None
+    """The latest one."""
+    answers: bool = False
+    is_leaving: bool = False
+    num_unanswered: int = 0
+    round_trip_s: float = 0.0
+
+    @property
+    def name(self) -> bytes:
+        """Its address."""
+        return self.connection.name
+
+    @property
+    def is_neighbour(self) -> bool:
+        """Whether it belongs to the same tier as this node."""
+        return self.connection.target == "neighbour"
+
+    @property
+    def successor(self) -> bytes:
+        """Address of the edge to which its service has moved; empty for none."""
+        return (self.offer.moved_to or "").encode() if self.offer is not None else b""
+
+    def send(self, task: Task, decision: Decision, stage: int, payload: Payload, version: str, at_s: float) -> Send:
+        """Give it the rest of a request, from `stage` on. `version`: this node's version of the model."""
+        work = Work(
+            request_id=request_id_of(task.request_id),
+            client=client_of(task.request_id),
+            decision=decision,
+            stage=stage,
+            budget_s=self.connection.budget_s(task.request_id, payload, task.expires_at_s, at_s),
+            tenant=task.tenant,
+            fresh=task.fresh,
+            handed_over=task.handed_over or self.is_neighbour,
+            version=version,
+        )
+        send = self.connection.payload(task.request_id, work, payload, at_s)
+        self.held[task.request_id] = task
+        if self.is_neighbour:  # the task keeps its payload, because this node may take the work back
+            task.state = "beside"
+            task.handover = Handover(begun_at_s=at_s, sent_bytes=send.num_bytes)
+        else:
+            task.state = "above"
+            task.handed_at_s = at_s
+            task.sent_bytes = send.num_bytes
+            task.payload = NO_PAYLOAD
+        return send
+
+    def release(self, request_id: int) -> Task | None:
+        """Stop waiting for its answer. Returns the request; None if the peer does not have it."""
+        task = self.held.pop(request_id, None)
+        if task is not None and self.is_neighbour:
+            self.unreported_s.pop(request_id, None)
+            self.acknowledged.discard(request_id)
+            self.connection.forget(request_id)
+        return task
+
+    def on_ack(self, ack: Ack, at_s: float) -> None:
+        """It has received a payload."""
+        request_id = local_id(ack.client, ack.request_id)
+        if request_id in self.unreported_s:
+            self.acknowledged.add(request_id)
+        self.connection.on_ack(request_id, at_s, None if self.is_neighbour else ack.queue)
+
+    def on_pong(self, pong: Pong, at_s: float) -> bool:
+        """A report arrived. True if it answers a probe."""
+        while self.acknowledged:
+            del self.unreported_s[self.acknowledged.pop()]
+        self.breakers.reported(pong.nodes, at_s)
+        return self.connection.on_pong(pong, at_s)
 
     def finish_s(self, payload: Payload, expected_s: float, tenant: str, at_s: float) -> float:
-        """Expected seconds until the neighbour's answer, if the work takes it `expected_s`; infinite if it is unreachable."""
+        """Expected seconds until its answer, if the work takes it `expected_s`; infinite if it is unreachable."""
         reports = self.connection.telemetry(at_s)
         if not reports:
             return math.inf
-        (link, *_) = self.connection.link_views(at_s, self.connection.outstanding_bytes)
-        wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self._unreported_s.values())
+        link = self.connection.link_views(at_s, self.connection.outstanding_bytes)[0]
+        wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self.unreported_s.values())
         return neighbour_finish_s(link, num_bytes(payload.frames) + HEADER_BYTES, wait_s, expected_s)
 
-    def offload(self, request_id: int, work: Work, payload: Payload, expected_s: float, at_s: float) -> tuple[Send, int]:
-        """Offload the request with this local id. Returns the message and its size in bytes."""
-        self._unreported_s[request_id] = expected_s
-        send, size, _ = self.connection.payload(request_id, work, payload, at_s)
-        return send, size
 
-    def on_ack(self, request_id: int, at_s: float) -> None:
-        """The neighbour has received that work."""
-        self._arrived.add(request_id)
-        self.connection.on_ack(request_id, at_s)
+class Peers:
+    """The peers of one node."""
 
-    def on_pong(self, pong: Pong, at_s: float) -> None:
-        """A report arrived. It includes all work that was acknowledged before."""
-        for request_id in self._arrived:
-            self._unreported_s.pop(request_id, None)
-        self._arrived.clear()
-        self.connection.on_pong(pong, at_s)
+    def __init__(self, up: Connection | None = None, neighbours: Iterable[Connection] = ()) -> None:
+        self.above = Peer(up) if up is not None else None
+        """The peer that gets the stages of the next tier; None on the topmost node."""
+        self.up = up
+        """Its connection."""
+        self.neighbours = [Peer(connection) for connection in neighbours]
+        self.active = [peer for peer in (self.above, *self.neighbours) if peer is not None]
+        """The peers that get heartbeats: these, and former edges that still have requests."""
+        self.by_name = {peer.name: peer for peer in self.active}
 
-    def forget(self, request_id: int) -> None:
-        """The neighbour does not have that work any more."""
-        self._unreported_s.pop(request_id, None)
-        self.connection.forget(request_id)
-
-    def forget_all(self, client: int | None = None) -> None:
-        """The neighbour does not have this client's work any more; without a client, no work at all."""
-        for request_id in [known for known in self._unreported_s if client is None or client_of(known) == client]:
-            del self._unreported_s[request_id]
-        self._arrived &= self._unreported_s.keys()
-        self.connection.forget_transfers(client)
+    def use(self, peer: Peer) -> None:
+        """Make this peer the node above. Estimates and failures from an earlier use are forgotten."""
+        peer.connection = self.up = peer.connection.leading_to(peer.name)
+        peer.breakers = Breakers()
+        self.above = peer
+        if peer not in self.active:
+            self.active.append(peer)

@@ -1,17 +1,14 @@
-"""Estimates of message sizes, of the time that a request needs above a node, and of waiting times there."""
+"""Estimates of message sizes, and of the time that a request needs above a node."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from drlctl.runtime.messages import TIERS, Decision, NodeTelemetry, Tier
+from drlctl.runtime.messages import TIERS, Decision, Tier
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.frames import HEADER_BYTES
-
-# ----------------------------------------------------------------
-# Message sizes: known in advance without compression, else estimated from earlier messages.
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
@@ -68,16 +65,3 @@ class TimeAbove:
         end = manifest.end(decision)
         used = (delay_s for (tier, _), delay_s in zip(self._above, delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end)
         return 2 * sum(used)
-
-
-def expected_wait_s(node: NodeTelemetry, tenant: str) -> float:
-    """Expected seconds that a tenant's next job waits on a node, from its report of `age_s` ago.
-
-    On a node with several tenants, each other tenant is served before this one for at most as long as this one's own jobs take, as if
-    all weights were equal. Reports do not contain the weights.
-    """
-    backlog_s = node.backlog_s
-    lanes = {lane.tenant: lane.backlog_s for lane in node.tenants}
-    if tenant in lanes:
-        backlog_s -= sum(max(0.0, other_s - lanes[tenant]) for other_s in lanes.values())
-    return max(0.0, backlog_s - node.age_s)

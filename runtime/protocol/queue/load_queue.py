@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
 
 from drlctl.runtime.artifacts.segments import Segment, segments_of
 from drlctl.runtime.messages import Decision
@@ -25,18 +24,19 @@ class LoadQueue:
         self._loading, self._identity, self._models = loading, identity, models
         self._scheduler, self._measurements = scheduler, measurements
 
-    def enter(self, task: Task, decision: Decision, at_s: float) -> Literal["ready", "waits"] | Trouble:
-        """Wait for the request's segments unless they are in memory. Returns a Trouble if they do not fit or too many wait."""
+    def enter(self, task: Task, decision: Decision, at_s: float) -> Trouble | None:
+        """Let the task wait, in the state `loading`, unless its segments are in memory. A Trouble if it cannot wait."""
         if self._loading is None:
-            return "ready"
+            return None
         segments = segments_of(self._models.of(decision), decision, self._identity.tier)
         if self._loading.ready(segments):
             task.segments = segments
-            return "ready"
-        if self._loading.num_waiting >= self._identity.max_waiting:
-            return Trouble(reason="overload", message=f"{self._loading.num_waiting} requests and measurements wait for models already")
-        task.wanted_at_s = at_s
-        return self._loading.wait(task, segments) or "waits"
+            return None
+        trouble = self._loading.wait(task, segments, self._identity.max_waiting)
+        if trouble is None:
+            task.state = "loading"
+            task.wanted_at_s = at_s
+        return trouble
 
     @property
     def num_waiting(self) -> int:

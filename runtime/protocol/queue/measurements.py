@@ -15,7 +15,6 @@ from drlctl.runtime.protocol.loading.downloads import Trouble
 from drlctl.runtime.protocol.loading.segments import Loading
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.queue.scheduler import Scheduler, segment_of
-from drlctl.runtime.transport.frames import to_frames
 
 MAX_MEASUREMENTS = 3
 """Most unfinished measurements. A request may wait for a part of each."""
@@ -60,7 +59,7 @@ class Measurements:
         segments = (segment_of(job),)
         if self._loading is None or self._loading.ready(segments):
             return self.go_on(job, None, at_s)
-        trouble = self._wait(self._loading, job, segments)
+        trouble = self._loading.wait(job, segments, self._max_waiting)
         return self.go_on(job, trouble, at_s) if trouble is not None else []
 
     def go_on(self, job: RunMeasure, trouble: Trouble | None, at_s: float) -> list[Instruction]:
@@ -84,7 +83,7 @@ class Measurements:
             return [self._refuse(peer, event.request_id, "internal", event.error, event.at_s)]
         tier_s, host_s = ([time_s for part in parts for time_s in getattr(part, name)] for name in ("tier_s", "host_s"))
         answer = Measured(request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s))
-        return [Send(target="down", peer=peer, frames=to_frames(answer))]
+        return [Send(target="down", peer=peer, message=answer)]
 
     @property
     def segments(self) -> set[Segment]:
@@ -100,11 +99,6 @@ class Measurements:
     def waiting(self) -> list[int]:
         """Node ids of the measurements that do not run yet."""
         return [request_id for request_id in self._asked_by if request_id != self._scheduler.running_measurement]
-
-    def _wait(self, loading: Loading, job: RunMeasure, segments: tuple[Segment, ...]) -> Trouble | None:
-        if loading.num_waiting >= self._max_waiting:
-            return Trouble(reason="overload", message=f"{loading.num_waiting} requests and measurements wait for models already")
-        return loading.wait(job, segments)
 
     def _ended(self, request_id: int) -> bytes:
         self._queued.pop(request_id, None)

@@ -14,7 +14,7 @@ from drlctl.runtime.messages import Decision, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes, TimeAbove
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.task import Task
@@ -23,8 +23,8 @@ from drlctl.runtime.protocol.task import Task
 class Scheduler:
     """Turns decisions into jobs, and selects the job that starts next."""
 
-    def __init__(self, identity: Identity, models: HostedModels, upstream: Connection | None) -> None:
-        self._identity, self._models, self._up = identity, models, upstream
+    def __init__(self, identity: Identity, models: HostedModels, peers: Peers) -> None:
+        self._identity, self._models, self._peers = identity, models, peers
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace)
         self.running_segments: tuple[Segment, ...] = ()
@@ -162,19 +162,19 @@ class Scheduler:
 
     def computing_above_s(self, decision: Decision) -> list[float]:
         """Expected seconds of the request's computations on each tier above, nearest first."""
-        return self._above.computing_s(decision, self._up.paces) if self._up is not None else []
+        return self._above.computing_s(decision, self._peers.up.paces) if self._peers.up is not None else []
 
     def time_above_s(self, decision: Decision) -> float:
         """Least seconds from the end of sending the request up until its answer is back."""
-        if self._up is None:
+        if self._peers.up is None:
             return 0.0
-        return sum(self.computing_above_s(decision)) + self._above.delays_s(decision, self._up.delays_s)
+        return sum(self.computing_above_s(decision)) + self._above.delays_s(decision, self._peers.up.delays_s)
 
     def _remainder_s(self, request_id: int, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
-        if self._up is None or stop == self._models.of(decision).end(decision):
+        if self._peers.up is None or stop == self._models.of(decision).end(decision):
             return 0.0
-        return self._up.sending_s(request_id, self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
+        return self._peers.up.sending_s(request_id, self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
 
     def _batch_key(self, manifest: Manifest, run: Run) -> BatchKey | None:
         """The key that runs of one batch share; None: the run is computed alone."""

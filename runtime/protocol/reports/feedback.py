@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Iterable
+from typing import Any
 
-from drlctl.runtime.messages import DeviceReport, Drift, Ended, Observation, Outcome
+from drlctl.runtime.messages import Ended, Observation, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
 
 REPORT_PERIOD_S = 0.25
-
-
-@runtime_checkable
-class ReportReader(Protocol):
-    """A fallback that compares its predictions with what happened."""
-
-    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
-        """Take in a report. `observations`: those of its requests, by request id."""
-
-    @property
-    def drift(self) -> tuple[Drift, ...]:
-        """The result so far."""
 
 
 class Feedback:

@@ -9,7 +9,7 @@ from drlctl.runtime.messages import NodeTelemetry, Pong, StatusReport
 from drlctl.runtime.protocol.events import Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.distribution import Distribution
-from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 
 
@@ -22,11 +22,11 @@ class StatusReporter:
         models: HostedModels,
         scheduler: Scheduler,
         distribution: Distribution,
-        upstream: Connection | None,
+        peers: Peers,
         counters: Counter[str],
     ) -> None:
         self._identity, self._models, self._scheduler = identity, models, scheduler
-        self._distribution, self._up, self._counters = distribution, upstream, counters
+        self._distribution, self._peers, self._counters = distribution, peers, counters
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
         self._providers: dict[str, tuple[str, ...]] = {}
@@ -49,11 +49,11 @@ class StatusReporter:
             pace=self._scheduler.pace.least(at_s),
             versions=self._models.versions,
         )
-        return (own, *(self._up.telemetry(at_s) if self._up is not None else ()))
+        return (own, *(self._peers.up.telemetry(at_s) if self._peers.up is not None else ()))
 
     def pong(self, sequence: int, at_s: float, others_load: float = 0.0) -> Pong:
         """The answer to the ping with this number."""
-        links = self._up.link_views(at_s) if self._up is not None else ()
+        links = self._peers.up.link_views(at_s) if self._peers.up is not None else ()
         return Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load)
 
     def status(self, request_id: int, at_s: float, counters: Mapping[str, int], stopping: bool) -> StatusReport:
@@ -65,11 +65,12 @@ class StatusReporter:
             pid=self._identity.pid,
             host=self._identity.host,
             processor=self._identity.processor,
-            emulated=self._identity.slowdown > 1 or (self._up is not None and self._up.emulated),
+            emulated=self._identity.slowdown > 1 or any(peer.connection.link is not None for peer in self._peers.active),
             telemetry=self.telemetry(at_s),
-            links=self._up.link_views(at_s, self._up.outstanding_bytes) if self._up is not None else (),
+            links=self._peers.up.link_views(at_s, self._peers.up.outstanding_bytes) if self._peers.up is not None else (),
             counters=dict(counters),
             models=self._models.names,
             providers=self._providers,
             stopping=stopping,
+            neighbours=tuple(report for peer in self._peers.neighbours for report in peer.connection.telemetry(at_s)[:1]),
         )

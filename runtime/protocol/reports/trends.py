@@ -10,6 +10,8 @@ from typing import Any
 
 from drlctl.runtime.messages import Trends
 
+ARRIVAL_SMOOTHING_S = 1.0
+"""Time constant T of an observation's `arrival_rate_per_s`: rate <- rate * exp(-gap / T) + 1 / T at each arrival."""
 LONG, SHORT = 32, 4
 """Numbers of requests that the averages span.  The first requests all have the same weight."""
 LEAST_GAP_S, LEAST_RATE_BYTES_PER_S = 1e-4, 1e-6

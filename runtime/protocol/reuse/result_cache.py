@@ -7,7 +7,6 @@ results of equal tensors, because that distance is calibrated on pictures.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
 
 import msgspec
 import numpy as np
@@ -22,17 +21,8 @@ from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import NOBODY, Decision, Tier, client_of
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.task import DeviceTask, Task
+from drlctl.runtime.protocol.task import Finished, Task
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
-
-
-class CachedAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer from the cache."""
-
-    logits: Payload
-    exit: int
-    """Exit that produced the logits."""
-    reused: Literal["cache-exact", "cache-similar"]
 
 
 class RequestCache:
@@ -63,7 +53,8 @@ class RequestCache:
         self, task: Task, stage: int, slowdown: float, *, thumbnail_side: int = 0, difficulty: DifficultyPredictor | None = None
     ) -> Inspect:
         """The instruction to inspect a request's input, the tensors of cut `stage`. Fresh requests get no fingerprint."""
-        manifest = self._models.find(_model_of(task))
+        task.state = "inspecting"
+        manifest = self._models.find(task.model)
         is_file = stage == 0 and manifest.is_file(task.payload.specs)
         is_typical = is_file or (stage == 0 and task.payload.specs == manifest.inputs)  # others have other sizes or ranges of values
         return Inspect(
@@ -77,7 +68,7 @@ class RequestCache:
             slowdown=slowdown,
         )
 
-    def recall(self, task: Task, decision: Decision, stage: int, tier: Tier, at_s: float) -> CachedAnswer | None:
+    def recall(self, task: Task, decision: Decision, stage: int, tier: Tier, at_s: float) -> Finished | None:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
@@ -86,9 +77,9 @@ class RequestCache:
         if hit is None:
             return None
         *answer, exit = hit.tensors
-        found = CachedAnswer(logits=pack(answer), exit=int(exit), reused="cache-exact" if hit.kind == "exact" else "cache-similar")
-        task.reused, task.reused_at = found.reused, tier
-        return found
+        task.reused = "cache-exact" if hit.kind == "exact" else "cache-similar"
+        task.reused_at = tier
+        return Finished(task, pack(answer), int(exit))
 
     def keep(self, task: Task, logits: Payload, exit: int, at_s: float) -> None:
         """Store an answer that was computed here or above. Answers from a cache are not stored again, so that errors do not spread.
@@ -148,11 +139,3 @@ class RequestCache:
 
 def _may_answer(question: Question, exit: int) -> bool:
     return 0 <= exit <= question.exit if question.early_exit else exit == question.exit
-
-
-def _model_of(task: Task) -> str:
-    """The model that the input is for. On the device it is known before the decision."""
-    if isinstance(task, DeviceTask):
-        return task.model
-    assert task.decision is not None, "work comes with its decision"
-    return task.decision.model

@@ -14,11 +14,11 @@ MAX_STREAMS = 256
 """Most streams, because names come from clients. The one that has been silent for longest is removed first."""
 
 
-class StreamAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a frame."""
+class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """The meaning of an exit's output. Only a classifier has a prediction."""
 
-    prediction: int
-    confidence: float
+    prediction: int | None
+    confidence: float | None
     exit: int
 
 
@@ -37,7 +37,7 @@ class Streams:
     def __init__(self, config: FilterConfig, max_streams: int = MAX_STREAMS) -> None:
         self.config = config
         self._max_streams = max_streams
-        self._filters: OrderedDict[StreamName, StreamFilter[StreamAnswer]] = OrderedDict()
+        self._filters: OrderedDict[StreamName, StreamFilter[ExitAnswer]] = OrderedDict()
         self._counts: Counter[str] = Counter()
 
     def check(self, name: StreamName, thumbnail: np.ndarray, at_s: float) -> FilterResult:
@@ -46,11 +46,11 @@ class Streams:
         self._counts[result.reason] += 1
         return result
 
-    def answer(self, name: StreamName) -> StreamAnswer | None:
+    def answer(self, name: StreamName) -> ExitAnswer | None:
         """The answer to the last processed frame; None if there is none."""
         return self._filter(name).answer
 
-    def processed(self, name: StreamName, result: FilterResult, answer: StreamAnswer) -> None:
+    def processed(self, name: StreamName, result: FilterResult, answer: ExitAnswer) -> None:
         """Record the answer to a frame, `result` being that of `check`."""
         self._filter(name).processed(result, answer)
 
@@ -63,7 +63,7 @@ class Streams:
         """Number of checked frames since the start by reason, as `filter_*`."""
         return {f"filter_{reason}": count for reason, count in self._counts.items()}
 
-    def _filter(self, name: StreamName) -> StreamFilter[StreamAnswer]:
+    def _filter(self, name: StreamName) -> StreamFilter[ExitAnswer]:
         if name not in self._filters:
             self._filters[name] = StreamFilter(self.config)
             if len(self._filters) > self._max_streams:

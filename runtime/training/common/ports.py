@@ -12,8 +12,8 @@ from drlctl.runtime.energy.radio import Transmission, active_joules
 from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Gossip, Message, PeerState, Round, SplitStep, Upload
 from drlctl.runtime.protocol.events import Instruction, Received, Send
 from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.transport.codecs.payload import Payload
 
 TRANSFER_BASE = NUM_REQUEST_IDS
@@ -36,31 +36,30 @@ class Sending(NamedTuple):
 class Ports:
     """A node's connections to the node above and the nodes below."""
 
-    def __init__(
-        self, identity: Identity, upstream: Connection | None, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None
-    ) -> None:
+    def __init__(self, identity: Identity, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
         self.name = identity.name
-        self._up, self._down, self._power = upstream, downstream, power
+        self._peers = peers
+        self._down = downstream
+        self._power = power
         self._ids = itertools.count(TRANSFER_BASE)
 
     def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
         """Send a payload to the node above; None if it is not reachable."""
-        if self._up is None or not self._up.reachable(at_s):
+        if self._peers.up is None or not self._peers.up.is_reachable:
             return None
         transfer_id = next(self._ids)
-        send, size, sending_s = self._up.payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
-        known_s = sending_s if sending_s is not None else size / self._up.estimator.rate_bytes_per_s
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=size, sending_s=known_s)
+        send = self._peers.up.payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=send.sending_s)
 
     def up_control(self, message: Message, at_s: float) -> list[Instruction]:
         """Send a small message to the node above; empty if it is not reachable."""
-        return [self._up.control(message, at_s)] if self._up is not None and self._up.reachable(at_s) else []
+        return [self._peers.up.control(message, at_s)] if self._peers.up is not None and self._peers.up.is_reachable else []
 
     def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
         """Send a payload to a node below."""
         transfer_id = next(self._ids)
-        send, size = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=size, sending_s=0.0)
+        send = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=0.0)
 
     def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
         """Send a small message to a node below, or to a session."""
@@ -74,7 +73,7 @@ class Ports:
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Bytes of a payload to the node above that are not yet acknowledged."""
-        return self._up.unacknowledged_bytes(transfer_id) if self._up is not None else 0
+        return self._peers.up.unacknowledged_bytes(transfer_id) if self._peers.up is not None else 0
 
     def joules(self, compute_s: float, sent_bytes: int, sending_s: float) -> float:
         """Modelled energy of computing above idle and of sending; 0 on nodes without a battery."""

@@ -16,9 +16,7 @@ from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
-from drlctl.runtime.transport.codecs.payload import Payload
-
-NO_PAYLOAD = Payload()
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 
 @dataclass(slots=True)

@@ -19,14 +19,13 @@ from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import MAX_REASON_CHARS, RoleBase
 from drlctl.runtime.training.split.tasks import Segment, SplitDone, SplitTask
-from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 # ----------------------------------------------------------------
 # One client's round at the split server: the expected message (leg), the last answer, and the cost.
 #
 # The last answer is kept until the next message, so that a repeated message is answered again and computed once.
 
-NO_PAYLOAD = Payload()
 Reaction = Literal["compute", "again", "ignore"]
 
 

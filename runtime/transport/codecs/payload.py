@@ -35,6 +35,9 @@ class Payload(msgspec.Struct, frozen=True, kw_only=True):
     """Duration of the encoding; 0 for a received payload."""
 
 
+NO_PAYLOAD = Payload()
+
+
 class Unpacked(msgspec.Struct, frozen=True, kw_only=True):
     """The decoded tensors of a payload, and the duration of the decoding."""
 

@@ -13,10 +13,11 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport, Submit
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.device.totals import MAX_KINDS, EndedRequests
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.task import DeviceTask
+from drlctl.runtime.protocol.task import Task
 from drlctl.serving.node import LIVE_S, NodeHealth
 from drlctl.serving.node_metrics import EVENTS, NODE_METRICS, RESULTS
 from tests.drlctl.processes import ANSWER_LIMIT_S, ENVIRONMENT, page, until
@@ -25,7 +26,7 @@ from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_devi
 RUNTIME = Path(__file__).parents[3] / "runtime"
 
 
-def health_of(machine: NodeMachine, at_s: float = 2.0) -> NodeHealth:
+def health_of(machine: Machine, at_s: float = 2.0) -> NodeHealth:
     """The health of a node after its latest status."""
     health = NodeHealth()
     health.update(machine.status(0, at_s))
@@ -43,7 +44,7 @@ def samples(health: NodeHealth) -> dict[str, float]:
     }
 
 
-def served_device() -> NodeMachine:
+def served_device() -> Machine:
     """A device that has answered one request, and missed the deadline of another one."""
     device = make_device()
     device.handle(submit(1, 1.0, decision((3, 3))))
@@ -68,7 +69,8 @@ def test_clients_cannot_make_labels_without_limit() -> None:
     """However many kinds of decisions they choose, every request counts."""
     ended = EndedRequests()
     for exit in range(2 * MAX_KINDS):
-        ended.add(DeviceTask(request_id=1, peer=b"", arrived_at_s=0.0, expires_at_s=1.0, decision=decision((0, 0), exit)), "ok", 0.1)
+        task = Task(request_id=1, model="tiny", sender=b"", arrived_at_s=0.0, expires_at_s=1.0, decision=decision((0, 0), exit))
+        ended.add(DeviceRequest(task, Submit(request_id=1, model="tiny", deadline_s=1.0)), "ok", 0.1)
     counted = ended.decisions()
     assert len(counted) == MAX_KINDS + 1
     assert sum(one.num_requests for one in counted) == 2 * MAX_KINDS
@@ -97,7 +99,7 @@ def test_a_node_without_a_node_above_has_no_link() -> None:
     assert "drlctl_node_upstream_up{}" not in samples(health_of(make_node("cloud", upstream=False)))
     edge = make_node("edge")
     assert samples(health_of(edge, 0.7))["drlctl_node_upstream_up{}"] == 1
-    edge._up.lost("test")  # type: ignore[union-attr]
+    edge.node.peers.up.lost("test")  # type: ignore[union-attr]
     assert samples(health_of(edge, 0.8))["drlctl_node_upstream_up{}"] == 0
 
 

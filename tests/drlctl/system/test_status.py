@@ -61,7 +61,7 @@ def test_the_screen_of_a_working_system_fits() -> None:
 def test_it_says_first_what_is_down() -> None:
     """Processes that do not answer, and links on which nothing arrives."""
     edge = make_node()
-    edge._up.lost("test")  # type: ignore[union-attr]
+    edge.node.peers.up.lost("test")  # type: ignore[union-attr]
     status = status_of({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not answer")})
     assert status.problems == ("cloud is DOWN: tcp://127.0.0.1:7 does not answer", "edge does not reach the cloud")
     assert screen(status).startswith("cloud is DOWN")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import partial
 
 import msgspec
 import numpy as np
@@ -14,14 +13,14 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Tier, UpdateHeader
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.roaming_machine import RoamingDevice
-from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.protocol.events import (
     Computed,
     ComputedBatch,
+    Connect,
     CopyEnded,
     CopyService,
     CutOff,
@@ -43,20 +42,17 @@ from drlctl.runtime.protocol.events import (
     Send,
     TrainerDone,
     Unload,
-    UseControllers,
-    UseEdges,
 )
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import CONTROLLER, make_identity, tiny_manifest
+from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity, server_of, tiny_manifest
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 NEIGHBOUR = b"tcp://neighbour:1"
@@ -64,42 +60,41 @@ EDGES = ("tcp://a:1", "tcp://b:1")
 WEIGHTS = np.zeros(100, np.float32)
 
 
-def upstream() -> Connection:
+def upstream(address: str = "") -> Connection:
     """A connection to the node above."""
-    return Connection(None, PERIOD_S, TIMEOUT_S)
+    return Connection(None, PERIOD_S, TIMEOUT_S, "up", address.encode())
 
 
-def cloud(*, reuses: bool = False) -> NodeMachine:
+def cloud(*, reuses: bool = False) -> Machine:
     """A cloud node. `reuses`: with a result cache."""
     cache = CacheConfig() if reuses else None
-    return NodeMachine(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(None), cache=cache)
+    return server_of(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(None), cache=cache)
 
 
-def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, instance: str = "") -> EdgeMachine:
+def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, instance: str = "") -> ServerMachine:
     """An edge that offloads work to neighbours."""
-    return EdgeMachine(
+    return server_of(
         msgspec.structs.replace(make_identity("edge", max_waiting=64), instance=instance),
         HostedModels([tiny_manifest()]),
         upstream(),
         Downstream(None),
         cache=CacheConfig() if reuses else None,
-        neighbours={name: Connection(None, PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours},
+        neighbours=[Connection(None, PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours],
         handover=HandoverConfig(),
         trusts=EDGES.__contains__,
     )
 
 
-def choice(listed: tuple[str, ...], trusts: Callable[[str], bool]) -> EdgeChoice:
-    """The edges of a device."""
-    return EdgeChoice("device", {"tiny": tiny_manifest().version}, listed, trusts)
+def device(*, reuses: bool = False, listed: tuple[str, ...] | None = None, trusts: Callable[[str], bool] = bool) -> DeviceMachine:
+    """A device with a controller. `reuses`: with a result cache and a frame filter.
 
-
-def device(*, reuses: bool = False, edges: EdgeChoice | None = None) -> DeviceMachine:
-    """A device with a controller. `reuses`: with a result cache and a frame filter."""
-    return (DeviceMachine if edges is None else partial(RoamingDevice, edges))(
+    `listed`: addresses of its edges; None: one without a name.
+    """
+    return device_of(
         make_identity("device", max_waiting=64),
         HostedModels([tiny_manifest()]),
-        upstream(),
+        upstream(listed[0] if listed is not None and len(listed) == 1 else ""),
+        edges=(listed, trusts) if listed is not None else None,
         max_in_flight=32,
         decision_budget_s=0.02,
         compute_power=ComputePower(busy_watts=5.0, idle_watts=3.0),
@@ -110,7 +105,7 @@ def device(*, reuses: bool = False, edges: EdgeChoice | None = None) -> DeviceMa
     )
 
 
-def every_machine() -> dict[str, NodeMachine]:
+def every_machine() -> dict[str, Machine]:
     """A new machine of each kind."""
     return {
         "cloud": cloud(),
@@ -118,7 +113,7 @@ def every_machine() -> dict[str, NodeMachine]:
         "edge": edge(),
         "edge with a cache": edge(reuses=True),
         "device": device(),
-        "device with several edges": device(edges=choice(EDGES, bool)),
+        "device with several edges": device(listed=EDGES),
         "device with a cache and a filter": device(reuses=True),
     }
 
@@ -135,7 +130,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | UseControllers() | UseEdges() | DropHeld() | Unload() | CutOff() | Note():
+            case Send() | Connect() | DropHeld() | Unload() | CutOff() | Note():
                 return None
             case Run():
                 return self._computed(instruction, at_s)

@@ -16,8 +16,8 @@ import msgspec
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Refused, Submit
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered, UseEdges
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.protocol.events import Connect, Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
 from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.machines import CONTROLLER, Worker
@@ -25,7 +25,7 @@ from tests.runtime.protocol_helpers import decision, image
 
 CLIENT = b"client"
 DEVICE, EDGE, OTHER, CLOUD = "device", "edge", "other edge", "cloud"
-MAKERS: dict[str, Callable[[], NodeMachine]] = {
+MAKERS: dict[str, Callable[[], Machine]] = {
     DEVICE: machines.device,
     EDGE: lambda: machines.edge(neighbours=(OTHER.encode(),)),
     OTHER: lambda: machines.edge(neighbours=(EDGE.encode(),)),
@@ -43,10 +43,10 @@ class Process(VirtualNode):
         super().__init__(network.clock, machine)
         self.name, self.peer = name, f"{name} {number}".encode()
         self.alive, self.frozen = True, False
-        self._network, self._worker = network, Worker(machine.identity.tier, network.rng)
+        self._network, self._worker = network, Worker(machine.node.identity.tier, network.rng)
         self._missed: list[Event] = []
         self.edges: list[str] = []
-        """Addresses of the latest UseEdges."""
+        """Addresses of the latest Connect."""
 
     def handle(self, event: Event) -> None:
         """Handle an event now, or after the process has been thawed."""
@@ -66,7 +66,7 @@ class Process(VirtualNode):
         if isinstance(instruction, Send):
             self._network.send(self, instruction)
             return
-        if isinstance(instruction, UseEdges):
+        if isinstance(instruction, Connect) and instruction.target == "up":
             self.edges = [address.decode() for address in instruction.addresses]
         takes_s = self._network.rng.uniform(0.001, 0.05) if isinstance(instruction, Run | RunBatch) else 0.001
         done = self._worker.perform(instruction, self._clock.now_s + takes_s)
@@ -93,7 +93,7 @@ class Network:
         for name in MAKERS:
             self.start(name)
 
-    def make(self, name: str) -> NodeMachine:
+    def make(self, name: str) -> Machine:
         """A new machine for the node."""
         return MAKERS[name]()
 
@@ -111,7 +111,7 @@ class Network:
         process.handle(Stop(at_s=self.clock.now_s))
 
         def end() -> None:
-            if process.machine.may_stop(self.clock.now_s):
+            if process.machine.node.may_stop(self.clock.now_s):
                 process.alive = False
             else:
                 self.clock.at(self.clock.now_s + 0.01, end)

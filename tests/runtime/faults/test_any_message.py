@@ -10,8 +10,8 @@ import pytest
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import Offer
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.roaming_machine import RoamingDevice
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from tests.runtime.faults.machines import CONTROLLER, EDGES, NEIGHBOUR, Worker, every_machine
@@ -26,9 +26,9 @@ SENDERS = [("down", b"a"), ("down", b"b"), ("up", b""), ("controller", CONTROLLE
 class Host:
     """Carries out a machine's instructions, some of them later than the next messages."""
 
-    def __init__(self, machine: NodeMachine, rng: random.Random) -> None:
+    def __init__(self, machine: Machine, rng: random.Random) -> None:
         self.machine, self._rng = machine, rng
-        self._worker = Worker(machine.identity.tier, rng)
+        self._worker = Worker(machine.node.identity.tier, rng)
         self._waiting: collections.deque[Instruction] = collections.deque()
 
     def take(self, event: Event) -> None:
@@ -46,19 +46,20 @@ class Host:
         for instruction in self.machine.handle(event):
             if isinstance(instruction, Send):
                 assert instruction.release_at_s == instruction.release_at_s, "a message is sent at NaN"
+                assert instruction.frames, "a message cannot be encoded"
             else:
                 self._waiting.append(instruction)
 
 
 @pytest.mark.parametrize("seed", seeds(12))
 def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Errors are handled (`NodeMachine._on_fault`), but each is a fault in the program."""
+    """Errors are handled (`NodeMachine.on_fault`), but each is a fault in the program."""
 
-    def fail(machine: NodeMachine, event: Event, exc: Exception) -> list[Instruction]:
+    def fail(node: NodeMachine, event: Event, exc: Exception) -> list[Instruction]:
         cause = event.message if isinstance(event, Received) else event
-        raise AssertionError(f"{machine.identity.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:]))
+        raise AssertionError(f"{node.identity.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:]))
 
-    monkeypatch.setattr(NodeMachine, "_on_fault", fail)
+    monkeypatch.setattr(NodeMachine, "on_fault", fail)
     rng = random.Random(seed)
     reached = set()
     for machine in every_machine().values():
@@ -74,9 +75,9 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             except (MalformedMessage, OverflowError):
                 continue
             source, peer = rng.choice(SENDERS)
-            if source == "neighbour" and machine.identity.tier != "edge":
+            if source == "neighbour" and machine.node.identity.tier != "edge":
                 continue
-            if isinstance(machine, RoamingDevice) and (source == "up" or isinstance(message, Offer)):
+            if EDGES[0].encode() in machine.node.peers.by_name and (source == "up" or isinstance(message, Offer)):
                 source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))
             host.take(Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer))

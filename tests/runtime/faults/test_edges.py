@@ -8,10 +8,9 @@ import msgspec
 import pytest
 
 from drlctl.runtime.messages import Offer, Redirect
-from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
-from drlctl.runtime.transport.frames import to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
 from tests.runtime.faults.seeds import seeds
@@ -35,9 +34,9 @@ class Edges(Network):
         self._connect()
         self.wait(0.3)
 
-    def make(self, name: str) -> NodeMachine:
+    def make(self, name: str) -> Machine:
         if name == DEVICE:
-            return machines.device(edges=machines.choice(self._listed, self.trusted.__contains__))
+            return machines.device(listed=self._listed, trusts=self.trusted.__contains__)
         return machines.edge(neighbours=(), instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
 
     def _connect(self) -> None:
@@ -52,8 +51,8 @@ class Edges(Network):
         self.clock.at(self.clock.now_s + 0.01, self._connect)
 
     def send(self, sender: Process, send: Send) -> None:
-        if sender.name in self.offered and isinstance(offer := unseal(send.frames)[0], Offer):
-            send = msgspec.structs.replace(send, frames=to_frames(msgspec.structs.replace(offer, models=self.offered[sender.name])))
+        if sender.name in self.offered and isinstance(offer := send.message, Offer):
+            send = msgspec.structs.replace(send, message=msgspec.structs.replace(offer, models=self.offered[sender.name]))
         super().send(sender, send)
 
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
@@ -79,7 +78,7 @@ class Edges(Network):
         return Counter(outcome.status for answers in self.outcomes.values() for _, outcome in answers)
 
     def results(self, name: str) -> int:
-        return self.processes[name].machine.counters["results"]
+        return self.processes[name].machine.node.counters["results"]
 
     def announce(self, *addresses: str) -> None:
         self.processes[DEVICE].handle(Announced(addresses=addresses, at_s=self.clock.now_s))
@@ -105,7 +104,7 @@ def test_no_request_fails_when_the_edge_goes(how: str) -> None:
         assert network.wait()[B] == "in use"
         assert network.statuses() == {"ok": 40}, f"seed {seed}"
         assert network.results(EDGE) > 0 < network.results(OTHER)
-        assert network.processes[DEVICE].machine.counters["edge_changes"] == 1
+        assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 1
         assert network.processes[EDGE].alive == (how in ("move", "cut"))
 
 
@@ -120,7 +119,7 @@ def test_requests_of_a_former_edge_that_dies_are_decided_again() -> None:
         network.kill(EDGE)
         network.wait()
         assert network.statuses() == {"ok": 40}
-        num_again += network.processes[DEVICE].machine.counters["decided_again"]
+        num_again += network.processes[DEVICE].machine.node.counters["decided_again"]
     assert num_again
 
 
@@ -177,7 +176,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
     assert network.wait() == {A: "moved", B: "in use"}
     network.kill(OTHER)
     assert network.wait() == {A: "in use", B: SILENT}
-    assert network.processes[DEVICE].machine.counters["edge_changes"] == 2
+    assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 2
 
 
 def test_every_request_is_answered_once_whatever_fails() -> None:

@@ -128,10 +128,12 @@ def test_a_loaded_neighbour_is_given_nothing(nodes: RunningNodes, edge: Session,
         assert len(ends(neighbour, 60)) == 60
 
 
-def test_a_stopped_neighbours_requests_run_here(nodes: RunningNodes, edge: Session, images: np.ndarray) -> None:
+def test_a_stopped_neighbours_requests_run_here(nodes: RunningNodes, edge: Session, context: Context, images: np.ndarray) -> None:
     """If the neighbour is stopped, its requests run here, its late answers are ignored, and later it gets requests again."""
-    give(edge, range(400, 430), images[0])
-    wait_until(lambda: counters(edge)["handed_over"] > counters(edge)["handovers_answered"], "a hand-over")
+    with Session(context, nodes.edge_address) as watcher:  # a session that waits for a status drops the results that arrive meanwhile
+        watcher.status()
+        give(edge, range(400, 430), images[0])
+        wait_until(lambda: (now := counters(watcher))["handed_over"] > now["handovers_answered"], "a hand-over")
     nodes.processes["edge-1"].signal(signal.SIGSTOP)
     try:
         ended = ends(edge, 30)

@@ -21,8 +21,7 @@ from drlctl.runtime.messages import (
     Result,
     Work,
 )
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Instruction, KeepFile, PartRead, ReadPart, RunMeasure, Send
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S
@@ -48,6 +47,7 @@ from tests.runtime.distribution_helpers import (
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,
+    device_of,
     features,
     hear_from_above,
     image,
@@ -56,6 +56,7 @@ from tests.runtime.protocol_helpers import (
     received,
     runs,
     sent,
+    server_of,
     start_episode,
     submit,
     tick,
@@ -66,15 +67,13 @@ ONE_VARIANT = WEIGHTS_BYTES + GRAPH_BYTES
 MANIFEST = stored("manifest.json", 7)
 
 
-def make(
-    *, upstream: bool = True, max_bytes: int | None = None, down_link: EmulatedLink | None = None, max_waiting: int = 4
-) -> NodeMachine:
+def make(*, upstream: bool = True, max_bytes: int | None = None, down_link: EmulatedLink | None = None, max_waiting: int = 4) -> Machine:
     """An edge without loaded models."""
     manifest = loadable_manifest()
     up = Connection(None, period_s=0.1, timeout_s=1.0) if upstream else None
     model_memory, files = ModelMemory([manifest], max_bytes), {"tiny": MANIFEST}
     identity = make_identity("edge", max_waiting=max_waiting)
-    edge = NodeMachine(
+    edge = server_of(
         identity,
         HostedModels([manifest]),
         up,
@@ -93,7 +92,7 @@ def work(request_id: int, at_s: float, cuts: tuple[int, int] = (1, 3), variant: 
     return received(Work(request_id=request_id, decision=given, stage=cuts[0], budget_s=budget_s), [tensor], at_s=at_s, peer=b"client")
 
 
-def give(edge: NodeMachine, *args: object, **kwargs: object) -> list[Instruction]:
+def give(edge: Machine, *args: object, **kwargs: object) -> list[Instruction]:
     return edge.handle(work(*args, **kwargs))  # type: ignore[arg-type]
 
 
@@ -113,7 +112,7 @@ def test_work_waits_for_its_piece_and_says_how_long() -> None:
     assert (span.load_s, span.queue_s, span.compute_s, span.dwell_s) == pytest.approx((0.4, 0.1, 0.2, 0.7))
     out = give(edge, 2, 2.0)
     assert (loads(out), [run.request_id for run in runs(out)]) == ([], [2])
-    assert edge.telemetry(2.0)[0].loaded == ("tiny/fp32",)
+    assert edge.node.reporter.telemetry(2.0)[0].loaded == ("tiny/fp32",)
 
 
 def test_what_is_in_memory_does_not_wait_for_what_is_not() -> None:
@@ -155,7 +154,7 @@ def test_wrong_bytes_are_fetched_once_more_and_then_refused() -> None:
     out = edge.handle(kept(GRAPH.sha256, 1.5, "corrupt"))
     (failure,) = failures(out)
     assert (failure.status, unloads(out)) == ("internal", [segment(1, 3, 1)])
-    assert edge._distribution.counters()["wrong_files"] == 2
+    assert edge.node.distribution.counters()["wrong_files"] == 2
 
 
 @pytest.mark.parametrize(("data", "offset", "whole"), [(b"x" * 9, 0, 10), (b"x" * 10, 0, 11), (b"x" * 11, 0, 11), (b"", 0, 10)], ids=str)
@@ -166,7 +165,7 @@ def test_chunks_that_do_not_fit_count_as_wrong_bytes(data: bytes, offset: int, w
     edge.handle(loaded(segment(1, 3, 1), 1.1, missing=(GRAPH,)))
     out = edge.handle(chunk(GRAPH.sha256, data, 1.2, offset=offset, whole=whole))
     assert sent(out, "up") == [ChunkQuery(sha256=GRAPH.sha256, offset=0)]
-    assert edge._distribution.counters()["wrong_files"] == 1
+    assert edge.node.distribution.counters()["wrong_files"] == 1
 
 
 def test_chunks_nobody_asked_for_are_ignored() -> None:
@@ -265,7 +264,7 @@ def test_variants_evict_each_other_but_never_what_is_in_use() -> None:
     assert (unloads(out), loads(out)) == ([segment(1, 3, 1)], [segment(1, 3, 1, "int8")])
     assert len(runs(edge.handle(loaded(segment(1, 3, 1, "int8"), 1.4)))) == 1
     edge.handle(computed(2, 1.4, 1.5, [LOGITS]))
-    assert (loads(give(edge, 3, 1.6)), edge.telemetry(1.6)[0].loaded) == ([segment(1, 3, 1)], ())
+    assert (loads(give(edge, 3, 1.6)), edge.node.reporter.telemetry(1.6)[0].loaded) == ([segment(1, 3, 1)], ())
 
 
 def test_a_running_segment_is_in_use() -> None:
@@ -304,7 +303,7 @@ def test_an_episode_begins_with_nothing_loaded_but_what_runs() -> None:
     edge.handle(computed(0, 1.1, 1.2, [LOGITS]))
     give(edge, 2, 1.3, cuts=(0, 3))
     assert unloads(edge.handle(start_episode(1, 1.4))) == [segment(1, 3, 1)]
-    assert edge.telemetry(1.4)[0].loaded == ("tiny/int8",)
+    assert edge.node.reporter.telemetry(1.4)[0].loaded == ("tiny/int8",)
     assert unloads(edge.handle(start_episode(1, 1.5))) == []
     edge.handle(loaded(segment(0, 3, 1), 1.6))
     edge.handle(computed(1, 1.2, 1.7, [LOGITS]))
@@ -315,7 +314,7 @@ def test_what_was_loaded_before_the_node_served_stays() -> None:
     """Preloaded segments stay loaded in all episodes."""
     model_memory = ModelMemory([loadable_manifest()], None)
     model_memory.admit([segment(1, 3, 1)], ())
-    edge = NodeMachine(make_identity("edge"), HostedModels([loadable_manifest()]), None, Downstream(None), model_memory=model_memory)
+    edge = server_of(make_identity("edge"), HostedModels([loadable_manifest()]), None, Downstream(None), model_memory=model_memory)
     assert unloads(edge.handle(start_episode(1, 1.0))) == []
     assert len(runs(give(edge, 1, 1.1))) == 1
 
@@ -346,7 +345,7 @@ def test_measurements_that_wait_for_memory_are_limited() -> None:
 def test_the_devices_outcome_tiles_with_the_load() -> None:
     """Loading time is part of a device's breakdown."""
     manifest = loadable_manifest()
-    device = DeviceMachine(
+    device = device_of(
         make_identity("device"),
         HostedModels([manifest]),
         None,

@@ -140,7 +140,7 @@ def test_backlog_counts_waiting_work_and_the_rest_of_the_running() -> None:
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 3), 0))
     edge.handle(work(2, 1.0, (0, 3), 0))
-    own = edge.telemetry(1.01)[0]
+    own = edge.node.reporter.telemetry(1.01)[0]
     assert own.backlog_s == pytest.approx(0.052)
     assert own.num_waiting == 1
 
@@ -170,18 +170,18 @@ def test_a_retry_is_not_computed_twice() -> None:
     edge.handle(work(1, 1.0, (0, 3), 0))
     assert sent(edge.handle(work(1, 1.0, (0, 3), 0)), "down") == [Ack(request_id=1, queue=(0.031, 0))]
     edge.handle(computed(1, 1.0, 1.1, [LOGITS]))
-    assert edge.counters["duplicates"] == 1
-    assert edge.counters["results"] == 1
+    assert edge.node.counters["duplicates"] == 1
+    assert edge.node.counters["results"] == 1
 
 
 def test_refused_messages_are_not_outstanding() -> None:
     """A message that the socket refused does not count as outstanding."""
     edge = make_node()
     edge.handle(work(7, 1.0, cuts=(1, 1), stage=1))
-    assert edge._up is not None
-    assert edge._up.outstanding_bytes > 0
+    assert edge.node.peers.up is not None
+    assert edge.node.peers.up.outstanding_bytes > 0
     edge.handle(Undelivered(target="up", request_id=7, at_s=1.1))
-    assert edge._up.outstanding_bytes == 0
+    assert edge.node.peers.up.outstanding_bytes == 0
 
 
 def test_an_episode_drops_delayed_messages() -> None:
@@ -220,7 +220,7 @@ def test_a_late_result_is_counted_not_answered() -> None:
     edge = make_node()
     out = edge.handle(received(Result(request_id=5, exit=1, spans=()), [LOGITS], at_s=1.0, source="up"))
     assert sent(out, "down") == []
-    assert edge.counters["late_results"] == 1
+    assert edge.node.counters["late_results"] == 1
 
 
 def test_pong_carries_own_and_upper_telemetry_aged() -> None:
@@ -301,7 +301,7 @@ def test_a_long_measurement_makes_way_for_requests() -> None:
     """Its worker returns after a while, and the rest is queued behind the requests that arrived meanwhile."""
     edge = make_node()
     edge.handle(received(Measure(request_id=1, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=3000), at_s=1.0))
-    assert edge.telemetry(1.0)[0].backlog_s < 0.1
+    assert edge.node.reporter.telemetry(1.0)[0].backlog_s < 0.1
     edge.handle(work(2, 1.0, cuts=(0, 3), stage=0))
     (run,) = edge.handle(MeasuredRun(request_id=1, tier_s=(0.1,) * 1000, host_s=(0.2,) * 1000, at_s=1.1))
     assert isinstance(run, Run)
@@ -344,11 +344,11 @@ def test_only_upstream_nodes_can_answer(message: Message) -> None:
     edge = make_node()
     edge.handle(start_episode(2, 0.9))
     edge.handle(work(1, 1.0, (0, 0), 0))
-    known = edge.telemetry(1.1)
+    known = edge.node.reporter.telemetry(1.1)
     tensors = [LOGITS] if isinstance(message, Result) else []
     assert edge.handle(received(message, tensors, at_s=1.1, peer=b"stranger")) == []
-    assert edge.telemetry(1.1) == known
-    assert edge.counters["unexpected"] == 1
+    assert edge.node.reporter.telemetry(1.1) == known
+    assert edge.node.counters["unexpected"] == 1
     answer = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
     assert isinstance(only(sent(answer, "down"), Result), Result)
 
@@ -379,7 +379,7 @@ def test_images_are_not_needed_twice() -> None:
     """A relaying node does not keep the input."""
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 0), 0))
-    assert edge._tasks[1].payload.frames == ()
+    assert edge.node.pipeline.tasks[1].payload.frames == ()
     assert image().shape == (1, 1, 2, 2)
 
 
@@ -403,8 +403,8 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(edge._measurements, "ask", broken)
-        patch.setattr(edge._down, "is_node", broken)
+        patch.setattr(edge.node.measurements, "ask", broken)
+        patch.setattr(edge.node.down, "is_node", broken)
         measure = Measure(request_id=3, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=1)
         note, *answer = edge.handle(received(measure, at_s=1.0))
         assert isinstance(note, Note)
@@ -414,4 +414,4 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         assert (failure.request_id, failure.status) == (3, "internal")
         assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"below"))[1:] == [CutOff(peer=b"below")]
     assert isinstance(only(sent(edge.handle(received(Ping(sequence=1), at_s=1.0)), "down"), Pong), Pong)
-    assert edge.counters["faults"] == 2
+    assert edge.node.counters["faults"] == 2

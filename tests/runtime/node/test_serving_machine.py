@@ -10,15 +10,16 @@ from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, segment_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.queue.estimates import TimeAbove, expected_wait_s
+from drlctl.runtime.protocol.peers.handover import expected_wait_s
+from drlctl.runtime.protocol.queue.estimates import TimeAbove
 from tests.runtime import protocol_helpers as make
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, features, image, received, runs, sent, tick
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, device_of, features, image, received, runs, sent, server_of, tick
 
 BATCHES = BatchingConfig(max_batch=3)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b", max_waiting=1)))
@@ -35,7 +36,7 @@ def open_manifest() -> Manifest:
     return msgspec.structs.replace(manifest, variants={"fp32": variant})
 
 
-def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BATCHES, manifest: Manifest | None = None) -> NodeMachine:
+def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BATCHES, manifest: Manifest | None = None) -> Machine:
     """An edge node with a cloud upstream."""
     identity = msgspec.structs.replace(
         make.make_identity("edge", max_waiting=8),
@@ -45,7 +46,7 @@ def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BA
         slowdowns_above=(1.0,),
     )
     up = Connection(None, period_s=0.1, timeout_s=1.0)
-    edge = NodeMachine(identity, HostedModels([manifest or open_manifest()]), up, Downstream(None))
+    edge = server_of(identity, HostedModels([manifest or open_manifest()]), up, Downstream(None))
     make.hear_from_above(edge, 0.6)
     return edge
 
@@ -86,7 +87,7 @@ def test_what_waits_for_the_same_segment_runs_together() -> None:
     assert [(result.request_id, result.spans[0].batch) for result in results] == [(2, 3), (3, 3), (4, 3)]
     assert [result.spans[0].compute_s for result in results] == [pytest.approx(0.1)] * 3
     assert [run.request_id for run in runs(out)] == [5]
-    assert (edge.counters["batches"], edge.counters["batched_requests"]) == (1, 3)
+    assert (edge.node.counters["batches"], edge.node.counters["batched_requests"]) == (1, 3)
 
 
 def test_one_bad_row_of_a_batch_is_one_failure() -> None:
@@ -131,7 +132,7 @@ def test_one_tenant_takes_all() -> None:
     """By default, requests with any tenant name are served, and there are no reports by tenant."""
     edge = make_edge(batching=BatchingConfig())
     assert len(runs(edge.handle(work(1, tenant="anybody")))) == 1
-    assert edge.telemetry(1.0)[0].tenants == ()
+    assert edge.node.reporter.telemetry(1.0)[0].tenants == ()
 
 
 def test_work_goes_up_with_its_tenant() -> None:
@@ -151,8 +152,8 @@ def test_tenants_are_refused_and_reported_by_name() -> None:
     edge.handle(work(2, tenant="b"))
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(3, tenant="b")))] == [(3, "overload")]
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(4, tenant="c")))] == [(4, "bad_input")]
-    assert (edge.counters["refused_tenant_full"], edge.counters["refused_unknown_tenant"]) == (1, 1)
-    lanes = edge.telemetry(1.0)[0].tenants
+    assert (edge.node.counters["refused_tenant_full"], edge.node.counters["refused_unknown_tenant"]) == (1, 1)
+    lanes = edge.node.reporter.telemetry(1.0)[0].tenants
     assert [(lane.tenant, lane.num_waiting) for lane in lanes] == [("a", 0), ("b", 1)]
     assert [lane.backlog_s for lane in lanes] == pytest.approx([0.0, 0.031])
 
@@ -191,19 +192,19 @@ def test_telemetry_of_tenants_passes_through() -> None:
     edge = make_edge()
     lanes = (TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)
     edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", tenants=lanes),)), at_s=1.0, source="up"))
-    assert edge.telemetry(1.0)[1].tenants == lanes
+    assert edge.node.reporter.telemetry(1.0)[1].tenants == lanes
 
 
 def make_sharing_device() -> DeviceMachine:
     """A device with two tenants, at most four requests in flight, and batches of up to three."""
     plain = make.make_device(upstream=False)
     identity = msgspec.structs.replace(
-        plain.identity,
+        plain.node.identity,
         tenancy=TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b"))),
         batching=BATCHES,
         fixed_fractions={"tiny": {"fp32": 0.5}},
     )
-    return DeviceMachine(
+    return device_of(
         identity,
         HostedModels([open_manifest()]),
         None,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation, Outcome, Pong, Submit, Tier, Work
-from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Instruction
 from tests.runtime.protocol.peers.test_handover import LEFT, RIGHT, beside, busy_edge, given_to
 from tests.runtime.protocol_helpers import decision, image, make_device, make_node, received, runs, sent, submit, tiny_manifest, work
@@ -21,7 +21,7 @@ def pong(versions: dict[Tier, str]) -> Pong:
     return Pong(sequence=0, nodes=tuple(NodeTelemetry(tier=tier, versions={"tiny": version}) for tier, version in versions.items()))
 
 
-def hear(node: NodeMachine, versions: dict[Tier, str], at_s: float = 0.9) -> None:
+def hear(node: Machine, versions: dict[Tier, str], at_s: float = 0.9) -> None:
     node.handle(received(pong(versions), at_s=at_s, source="up"))
 
 
@@ -49,7 +49,7 @@ def test_nodes_send_their_version() -> None:
     (observation,) = sent(device.handle(submit(2, 1.0)), "controller")
     (further,) = sent(make_node().handle(work(1, 1.0, (0, 0), 0)), "up")
     assert [getattr(message, "version", "") for message in (up, observation, further)] == [OWN] * 3
-    assert device.telemetry(1.0)[0].versions == {"tiny": OWN}
+    assert device.node.reporter.telemetry(1.0)[0].versions == {"tiny": OWN}
 
 
 @pytest.mark.parametrize(
@@ -81,8 +81,8 @@ def test_the_device_answers_if_a_policy_insists_on_another_version() -> None:
     for number in range(5):
         out = device.handle(submit(number, 1.0 + number, deadline_s=0.5))
         assert not sent(out, "up")
-    assert device.counters["decided_again"] == 10
-    assert not device.counters["failed_peer_lost"]
+    assert device.node.counters["decided_again"] == 10
+    assert not device.node.counters["failed_peer_lost"]
 
 
 def test_the_device_answers_if_the_edge_has_restarted_with_another_version() -> None:
@@ -112,7 +112,7 @@ def test_a_client_of_another_version_is_refused() -> None:
 def test_a_decision_for_another_model_is_refused() -> None:
     """Although the device has that model, because the answer would get the wrong class names.  The fallback replaces a controller."""
     device = make_device(controller=True)
-    device.models.add(replace(tiny_manifest(), model="second"))
+    device.node.models.add(replace(tiny_manifest(), model="second"))
     foreign = replace(decision((3, 3)), model="second")
     answer = refusal(device.handle(submit(1, 1.0, foreign)))
     assert (answer.status, answer.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")

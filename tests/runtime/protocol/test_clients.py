@@ -8,10 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import Ack, Decided, EpisodeStarted, Failure, Outcome, Result, Span, StartEpisode, Work, request_id_of
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
-from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, UseControllers
+from drlctl.runtime.protocol.events import Connect, Event, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
@@ -28,6 +27,7 @@ from tests.runtime.protocol_helpers import (
     received,
     runs,
     sent,
+    server_of,
     submit,
     tick,
     tiny_manifest,
@@ -113,7 +113,7 @@ def test_an_episode_drops_its_own_clients_requests_only() -> None:
     edge.handle(work(2, 1.0, (0, 3), 0, peer=B))
     out = edge.handle(start(B, 1.1))
     (begun,) = [message for message in sent(out, "up") if isinstance(message, StartEpisode)]
-    assert edge.telemetry(1.1)[0].num_waiting == 0
+    assert edge.node.reporter.telemetry(1.1)[0].num_waiting == 0
     assert sent(cloud.handle(received(begun, at_s=1.1, peer=b"edge")), "down") == [EpisodeStarted(seed=1, client=begun.client)]
     done = cloud.handle(computed(1, 1.0, 1.2, [LOGITS]))
     assert runs(done) == [], "B's request waited in the cloud"
@@ -123,7 +123,7 @@ def test_an_episode_drops_its_own_clients_requests_only() -> None:
     assert [type(message) for message in messages_to(edge.handle(received(answer, [LOGITS], at_s=1.3, source="up")), A)] == [Result]
     assert [type(message) for message in messages_to(edge.handle(computed(2, 1.0, 1.3, [LOGITS])), A)] == [Result]
     assert edge.handle(tick(9.0))
-    assert edge.counters["results"] == 2
+    assert edge.node.counters["results"] == 2
 
 
 def test_episodes_can_start_side_by_side() -> None:
@@ -186,9 +186,7 @@ def test_neighbours_distinguish_equal_ids() -> None:
     neighbour = Connection(None, 0.1, 1.0, "neighbour", b"edge-1")
     up = Connection(None, period_s=0.1, timeout_s=1.0)
     models = HostedModels([tiny_manifest()])
-    edge: NodeMachine = EdgeMachine(
-        make_identity("edge"), models, up, Downstream(None), neighbours={b"edge-1": neighbour}, handover=HandoverConfig()
-    )
+    edge: Machine = server_of(make_identity("edge"), models, up, Downstream(None), neighbours=[neighbour], handover=HandoverConfig())
     hear_from_above(edge, 0.9)
     edge.handle(received(pong_of(edge), at_s=0.9, source="neighbour", peer=b"edge-1"))
     (run,) = runs(edge.handle(work(7, 1.0, (0, 3), 0, peer=A)))
@@ -199,9 +197,9 @@ def test_neighbours_distinguish_equal_ids() -> None:
     assert [type(message) for message in messages_to(edge.handle(computed(run.request_id, 1.0, 1.1, [LOGITS])), A)] == [Result]
 
 
-def pong_of(node: NodeMachine) -> object:
+def pong_of(node: Machine) -> object:
     """The report of an idle node."""
-    return make_node("edge")._self_report.pong(0, 0.9)
+    return make_node("edge").node.reporter.pong(0, 0.9)
 
 
 # ---------------------------------------------------------------- controllers
@@ -213,7 +211,7 @@ def test_each_clients_controller_decides_its_requests() -> None:
     named = {A: b"tcp://a:1", B: b"tcp://b:1", b"visitor": b"tcp://controller:1"}
     for peer in (A, B):
         out = device.handle(start(peer, 1.0, controller=named[peer].decode()))
-    (use,) = [item for item in out if isinstance(item, UseControllers)]
+    (use,) = [item for item in out if isinstance(item, Connect)]
     assert use.addresses == set(named.values())
     for peer, address in named.items():
         (ask,) = device.handle(msgspec.structs.replace(submit(7, 1.1), peer=peer))
@@ -235,11 +233,11 @@ def test_a_silent_controller_affects_only_its_client() -> None:
     for request_id in range(3):
         device.handle(msgspec.structs.replace(submit(request_id, 1.1 + request_id), peer=A))
         device.handle(tick(1.13 + request_id))
-    before = device.counters["fallbacks"]
+    before = device.node.counters["fallbacks"]
     device.handle(msgspec.structs.replace(submit(9, 5.0), peer=B))
-    assert device.counters["fallbacks"] == before == 3
+    assert device.node.counters["fallbacks"] == before == 3
     device.handle(msgspec.structs.replace(submit(9, 5.0), peer=A))
-    assert (device.counters["fallbacks"], device.counters["controller_down"]) == (4, 1)
+    assert (device.node.counters["fallbacks"], device.node.counters["controller_down"]) == (4, 1)
 
 
 # ---------------------------------------------------------------- answers after the deadline

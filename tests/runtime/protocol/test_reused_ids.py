@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.messages import Failure, Outcome, Result, Span
-from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Event, Instruction, Run, Send
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (
@@ -49,7 +49,7 @@ def answered(out: list[Instruction]) -> list[bytes]:
 class ServedNode:
     """A node, its worker, and the answers to each client."""
 
-    def __init__(self, node: NodeMachine) -> None:
+    def __init__(self, node: Machine) -> None:
         self.node = node
         self.running: Run | None = None
         self.answers: Counter[bytes] = Counter()

@@ -15,7 +15,6 @@ from drlctl.runtime.inference.cache.fingerprint import Fingerprint
 from drlctl.runtime.inference.cache.pages import read_page, write_page
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import TakenOver, TakeOver
-from drlctl.runtime.node.server import EdgeMachine
 from drlctl.runtime.protocol.events import CopyEnded, ModelCopied
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
@@ -23,7 +22,7 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from tests.runtime.distribution_helpers import GRAPH_BYTES, WEIGHTS_BYTES, loadable_manifest, loaded, loads, stored
 from tests.runtime.faults.messages import mutated
-from tests.runtime.protocol_helpers import LOGITS, decision, make_identity, received, sent, tiny_manifest
+from tests.runtime.protocol_helpers import LOGITS, decision, make_identity, received, sent, server_of, tiny_manifest
 
 QUESTION = question_of(tiny_manifest(), decision((0, 3)), tenant="")
 
@@ -79,7 +78,7 @@ def test_an_edge_is_done_when_it_has_loaded_what_fits(error: str, phase: str) ->
     """The variant that the old edge uses comes first."""
     own, new = msgspec.structs.replace(tiny_manifest(), model="own"), loadable_manifest()
     memory = ModelMemory([own], WEIGHTS_BYTES + 2 * GRAPH_BYTES)
-    edge = EdgeMachine(make_identity("edge"), HostedModels([own]), None, Downstream(None), model_memory=memory, trusts=bool)
+    edge = server_of(make_identity("edge"), HostedModels([own]), None, Downstream(None), model_memory=memory, trusts=bool)
 
     def report(request_id: int = 1) -> TakenOver:
         return sent(edge.handle(received(TakeOver(request_id=request_id, source="tcp://a:1"), at_s=1.0)), "down")[0]

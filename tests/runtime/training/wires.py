@@ -17,6 +17,7 @@ from drlctl.runtime.protocol.events import Instruction, Received, Send, Training
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Save
@@ -131,7 +132,7 @@ class Wires:
             node.upstream.heard(self.at_s)
         tier = TIERS.get(node.name, "device")
         identity = Identity(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
-        node.part = Participant(Ports(identity, node.upstream, Downstream(None), None), 1.0)
+        node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(None), None), 1.0)
         node.worker = TrainingWorker(node.finished.set, lambda: 0.0, self._access)
         self.hand(node.name, SESSION, node.start)
 

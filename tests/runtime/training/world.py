@@ -108,22 +108,22 @@ class Node(Ports):
         return self._transfer("up", b"", message, payload) if self._reaches_up() else None
 
     def up_control(self, message: Message, at_s: float) -> list[Instruction]:
-        return [Send(target="up", frames=seal(message, Payload()))] if self._reaches_up() else []
+        return [Send(target="up", message=message)] if self._reaches_up() else []
 
     def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
         return self._transfer("down", peer, message, payload)
 
     def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
-        return Send(target="down", peer=peer, frames=seal(message, Payload()))
+        return Send(target="down", peer=peer, message=message)
 
     def _reaches_up(self) -> bool:
         return bool(self.above) and self.world.nodes[self.above].alive
 
     def _transfer(self, target: str, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
         transfer_id = next(self.ids)
-        frames = seal(msgspec.structs.replace(message, request_id=transfer_id), payload)
-        send = Send(target=target, peer=peer, frames=frames, request_id=transfer_id)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=num_bytes(frames), sending_s=0.0)
+        numbered = msgspec.structs.replace(message, request_id=transfer_id)
+        send = Send(target=target, peer=peer, message=numbered, payload=payload, request_id=transfer_id)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=num_bytes(send.frames), sending_s=0.0)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         return 0

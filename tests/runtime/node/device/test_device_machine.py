@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
-from drlctl.runtime.node.device.machine import ARRIVAL_SMOOTHING_S, CONTROLLER_STRIKES, DeviceMachine
+from drlctl.runtime.node.device.decider import CONTROLLER_STRIKES
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.task import DeviceTask
+from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -113,9 +114,9 @@ def test_no_answer_within_the_budget_means_fallback() -> None:
     device.handle(submit(1, 1.0))
     assert device.next_tick_at_s <= 1.02
     assert len(runs(device.handle(tick(1.021)))) == 1
-    assert device.counters["fallbacks"] == 1
+    assert device.node.counters["fallbacks"] == 1
     assert sent(device.handle(decided(1, decision((0, 3)), 1.03)), "up") == []
-    assert device.counters["late_decisions"] == 1
+    assert device.node.counters["late_decisions"] == 1
     assert outcome_of(device.handle(computed(1, 1.021, 1.1, [LOGITS]))).decided_by == "fallback"
 
 
@@ -132,7 +133,7 @@ def test_an_invalid_decision_from_the_controller_means_fallback() -> None:
     device = make_device(controller=True, fallback=on_device)
     device.handle(submit(1, 1.0))
     assert len(runs(device.handle(decided(1, decision((0, 9)), 1.001)))) == 1
-    assert device.counters["bad_decisions"] == 1
+    assert device.node.counters["bad_decisions"] == 1
 
 
 def test_an_invalid_fallback_stays_on_the_device() -> None:
@@ -140,7 +141,7 @@ def test_an_invalid_fallback_stays_on_the_device() -> None:
     device = make_device(fallback=lambda observation: Decision(model="another", variant="fp32", cuts=(0, 0), exit=0))
     (run,) = runs(device.handle(submit(1, 1.0)))
     assert (run.model, run.start, run.stop) == ("tiny", 0, 3)
-    assert device.counters["bad_decisions"] == 1
+    assert device.node.counters["bad_decisions"] == 1
     assert outcome_of(device.handle(computed(1, 1.0, 1.1, [LOGITS]))).decided_by == "fallback"
 
 
@@ -154,10 +155,10 @@ def test_a_silent_controller_is_no_longer_waited_for_until_it_answers() -> None:
         now += 0.04
     out = device.handle(submit(50, now))
     assert len(sent(out, "controller")) == 1
-    assert device.counters["controller_down"] == 1
+    assert device.node.counters["controller_down"] == 1
     device.handle(decided(50, decision((0, 3)), now + 0.001))
     device.handle(submit(51, now + 0.002))
-    assert device.counters["controller_down"] == 1
+    assert device.node.counters["controller_down"] == 1
 
 
 def test_an_absent_controller_costs_no_wait() -> None:
@@ -194,7 +195,7 @@ def test_only_the_controller_can_decide(source: Source) -> None:
     device.handle(submit(1, 1.0))
     for message in (Decided(request_id=1, decision=decision((3, 3))), Refused(request_id=1, message="no")):
         assert device.handle(received(message, at_s=1.001, source=source)) == []
-    assert device.counters["unexpected"] == 2
+    assert device.node.counters["unexpected"] == 2
     assert len(sent(device.handle(decided(1, decision((0, 3)), 1.002)), "up")) == 1
 
 
@@ -227,9 +228,7 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
 
     def committed_bytes(request_id: int, at_s: float) -> float:
         device.handle(submit(request_id, at_s, coded))
-        task = device._tasks[request_id]
-        assert isinstance(task, DeviceTask)
-        return device.observe(task, at_s).links[0].outstanding_bytes
+        return device.observer.observe(device.requests[request_id], None, at_s).links[0].outstanding_bytes
 
     first = committed_bytes(1, 1.0)
     device.handle(computed(1, 1.0, 1.1, [features()]))
@@ -238,7 +237,7 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
     assert committed_bytes(2, 1.3) != first
     device.handle(computed(2, 1.3, 1.4, [features()]))
     device.handle(start_episode(2, 1.5))
-    probe_bytes = device._up.outstanding_bytes if device._up is not None else 0
+    probe_bytes = device.node.peers.up.outstanding_bytes if device.node.peers.up is not None else 0
     assert committed_bytes(3, 1.6) == first + probe_bytes
 
 
@@ -251,7 +250,7 @@ def test_a_repeated_id_has_its_own_decision_budget() -> None:
     device.handle(submit(1, 1.01))
     assert runs(device.handle(tick(1.02))) == []
     assert len(runs(device.handle(tick(1.03)))) == 1
-    assert device.counters["decision_timeouts"] == 1
+    assert device.node.counters["decision_timeouts"] == 1
 
 
 def test_too_many_in_flight_is_overload_at_once() -> None:
@@ -309,7 +308,7 @@ def test_an_answer_of_an_exit_that_is_not_there_is_a_failure(exit: int) -> None:
 def test_a_model_without_classes_answers_without_a_prediction() -> None:
     """A generator's request succeeds without a prediction."""
     device = make_device()
-    device.models = HostedModels([msgspec.structs.replace(tiny_manifest(), classes=())])
+    device.node.models = HostedModels([msgspec.structs.replace(tiny_manifest(), classes=())])
     device.handle(submit(1, 1.0, decision((3, 3))))
     outcome = outcome_of(device.handle(computed(1, 1.0, 1.1, [LOGITS])))
     assert (outcome.status, outcome.exit, outcome.prediction, outcome.confidence) == ("ok", 1, None, None)
@@ -382,7 +381,7 @@ def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> No
 def test_failed_requests_tile_too(ends_at: str) -> None:
     """The parts of a failed request sum to its latency."""
     device = make_device(controller=True, max_in_flight=9)
-    device._decision_budget_s = 9.0
+    device.decider._budget_s = 9.0
     if ends_at == "waiting":
         device.handle(submit(9, 1.0, decision((3, 3)), deadline_s=9.0))
     device.handle(submit(1, 1.0, deadline_s=0.3))
@@ -415,7 +414,7 @@ def test_a_decision_that_shows_too_much_is_refused() -> None:
     device.handle(private(3, 1.2, None, 0.5))
     (run,) = runs(device.handle(decided(3, decision((0, 3)), 1.21)))
     assert run.stop == 3
-    assert device.counters["bad_decisions"] == 1
+    assert device.node.counters["bad_decisions"] == 1
 
 
 def test_what_was_not_measured_may_not_leave() -> None:
@@ -436,7 +435,7 @@ def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> N
     assert run.stop == 3
     outcome = outcome_of(device.handle(computed(2, 1.01, 1.1, [LOGITS])))
     assert (outcome.status, outcome.link_bytes) == ("ok", (0, 0))
-    assert device.counters["over_max_similarity"] == 3
+    assert device.node.counters["over_max_similarity"] == 3
 
 
 def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
@@ -445,7 +444,7 @@ def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
     device = make_device(identity=msgspec.structs.replace(make_identity("device"), tenancy=tenancy))
     assert any(isinstance(message, Work) for message in sent(device.handle(submit(1, 1.0, decision((0, 3)))), "up"))
     assert outcome_of(device.handle(submit(2, 1.0, decision((0, 3))))).status == "overload"
-    assert device.counters["refused_rate"] == 1
+    assert device.node.counters["refused_rate"] == 1
 
 
 def test_a_client_decides_its_own_requests_and_no_others() -> None:
@@ -459,4 +458,4 @@ def test_a_client_decides_its_own_requests_and_no_others() -> None:
         answer = Decided(request_id=observed.request_id, decision=decision((0, 3)))
         assert len(sent(device.handle(received(answer, at_s=1.001, peer=peer)), "up")) == num_sent
     device.handle(tick(1.021))
-    assert device.counters["decision_timeouts"] == 2
+    assert device.node.counters["decision_timeouts"] == 2

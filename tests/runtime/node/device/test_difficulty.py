@@ -10,7 +10,7 @@ from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredic
 from drlctl.runtime.inference.logistic import Logistic
 from drlctl.runtime.messages import Decided, Observation
 from drlctl.runtime.protocol.events import Inspect, Inspected
-from tests.runtime.protocol_helpers import decision, received, runs, sent
+from tests.runtime.protocol_helpers import FixedFallback, decision, received, runs, sent
 from tests.runtime.reuse_helpers import LOOK_S, TOLD, ask, caching_device, looked, outcome_of, picture, settle, worked
 
 PREDICTOR = DifficultyPredictor(
@@ -43,7 +43,7 @@ def test_the_fallback_gets_predicted_errors() -> None:
     """The fallback gets the predicted errors, too."""
     predictions: list[tuple[float, ...]] = []
     device = caching_device(None, difficulty=PREDICTOR)
-    device._fallbacks["tiny"] = lambda observation: predictions.append(observation.difficulty) or decision((3, 3))  # type: ignore[func-returns-value]
+    device.decider.fallback = FixedFallback(lambda observation: predictions.append(observation.difficulty) or decision((3, 3)))  # type: ignore[func-returns-value]
     assert runs(settle(device, ask(1, 1.0, picture())))
     assert predictions == [TOLD]
 

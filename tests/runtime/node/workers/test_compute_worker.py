@@ -14,7 +14,7 @@ import pytest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import local_id
+from drlctl.runtime.messages import Leaving, local_id
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
@@ -166,11 +166,11 @@ def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threadin
     line = DelayLine(woken.set)
     now_s = time.perf_counter()
     first, second = (
-        Send(target="up", frames=[], release_at_s=now_s + wait_s, request_id=request_id)
+        Send(target="up", message=Leaving(), release_at_s=now_s + wait_s, request_id=request_id)
         for wait_s, request_id in ((0.05, -2), (0.1, local_id(2, 1)))
     )
     for wait_s in (0.0, 0.06, 0.09):
-        line.hold(Send(target="up", frames=[], release_at_s=now_s + wait_s, request_id=local_id(1, 1)))
+        line.hold(Send(target="up", message=Leaving(), release_at_s=now_s + wait_s, request_id=local_id(1, 1)))
     line.hold(second)
     line.hold(first)
     line.drop(1)

@@ -14,6 +14,7 @@ from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S, MAX_ACTIVE, D
 from drlctl.runtime.protocol.loading.uploads import Uploads
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.transport.frames import unseal
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink
@@ -31,10 +32,10 @@ class Shop:
     def __init__(self, bytes_per_s: float) -> None:
         up = Connection(EmulatedLink(ConstantRate(), DELAY_S, 0.0, "uplink", "up"), 0.1, math.inf)
         up.heard(0.0)
-        self.fetching = Downloads(up)
+        self.fetching = Downloads(Peers(up))
         down = Downstream(lambda: EmulatedLink(ConstantRate(bytes_per_s=bytes_per_s), DELAY_S, 0.0, "uplink", "down"))
         down.is_node(b"device", 0.0)
-        self._sharing = Uploads({}, None, down, Downloads(None))
+        self._sharing = Uploads({}, Peers(), down, Downloads(Peers()))
         self._sends: list[tuple[float, int, Send]] = []
         self._order = itertools.count()
         self.num_kept, self.chunk_bytes = 0, 0
@@ -99,7 +100,7 @@ def test_files_wait_for_their_turn() -> None:
 
 def test_a_file_that_is_too_large_to_be_distributed_is_refused() -> None:
     """A request for a file above the size limit is refused."""
-    sharing = Uploads({}, None, Downstream(None), Downloads(None))
+    sharing = Uploads({}, Peers(), Downstream(None), Downloads(Peers()))
     part = ReadPart(peer=b"device", sha256=sha256(b"x"), offset=0)
     out = sharing.on_part_read(PartRead(part=part, at_s=1.0, data=bytes(CHUNK_BYTES), num_bytes=MAX_FILE_BYTES + 1))
     (answer,) = sent(out, "down")

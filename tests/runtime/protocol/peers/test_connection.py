@@ -22,7 +22,7 @@ def connection(link: EmulatedLink | None = None) -> Connection:
 
 def give(up: Connection, request_id: int, at_s: float) -> int:
     """Send work with a tensor, and return its size."""
-    return up.payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s)[1]
+    return up.payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s).num_bytes
 
 
 def probes(sends: list[Send]) -> list[Ping]:
@@ -96,7 +96,7 @@ def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = 
         at_s = 1.0 + at_ms / 1000
         if any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s)) and at_s <= 1.0 + answer_until_s:
             up.heard(at_s)
-        if at_ms and not up.reachable(at_s):
+        if at_ms and not up.is_reachable:
             return at_s - 1.0
     return None
 
@@ -136,12 +136,12 @@ def test_a_closed_connection_loses_the_node_at_once() -> None:
     up.heard(1.0)
     up.tick(1.0)
     up.changed(ConnectionChanged(source="up", change="closed", at_s=1.01))
-    assert not up.reachable(1.01)
+    assert not up.is_reachable
     up.changed(ConnectionChanged(source="up", change="opened", at_s=1.02))
     assert up.next_tick_at_s == 1.02
     assert len(up.tick(1.02)) == 1
     up.changed(ConnectionChanged(source="up", change="moving", at_s=1.03))
-    assert not up.reachable(1.03), "only a message shows that the process above runs"
+    assert not up.is_reachable, "only a message shows that the process above runs"
 
 
 def test_a_message_on_its_way_is_no_silence() -> None:
@@ -152,7 +152,7 @@ def test_a_message_on_its_way_is_no_silence() -> None:
         at_s = 1.0 + tenth / 10
         up.changed(ConnectionChanged(source="up", change="moving", at_s=at_s))
         up.tick(at_s)
-        assert up.reachable(at_s)
+        assert up.is_reachable
 
 
 @pytest.mark.parametrize(("second_s", "num_probes"), [(0.015, 0), (0.2, 1)])

@@ -56,5 +56,5 @@ def test_an_episode_restarts_its_own_clients_link() -> None:
         down.payload(peer, 1, Result(request_id=1, exit=0, spans=(Span(),)), payload, 1.0)
     down.restart_link(Client(b"device", 0, number=0, epoch_s=1.5), seed=5)
     result = Result(request_id=2, exit=0, spans=(Span(),))
-    arrive_s = [down.payload(peer, 2, result, payload, 1.1)[0].release_at_s for peer in (b"device", b"device-1")]
+    arrive_s = [down.payload(peer, 2, result, payload, 1.1).release_at_s for peer in (b"device", b"device-1")]
     assert arrive_s == pytest.approx([1.1 + 1.01, 1.0 + 2.01], abs=1e-3)

@@ -31,7 +31,7 @@ from drlctl.runtime.messages import (
     Work,
     request_id_of,
 )
-from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Run, RunMeasure, Send, Undelivered
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -40,7 +40,20 @@ from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose, neigh
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime import protocol_helpers as make
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, features, image, pass_time, received, runs, sent, tick, work
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    features,
+    image,
+    pass_time,
+    received,
+    runs,
+    sent,
+    server_of,
+    tick,
+    work,
+)
 
 LEFT, RIGHT = b"left", b"right"
 ON = HandoverConfig(margin_s=0.005)
@@ -52,14 +65,14 @@ WAY_S = 164e-6
 
 def make_edge(
     *names: bytes, handover: HandoverConfig | None = ON, max_waiting: int = 4, make_beside: Callable[[], EmulatedLink] | None = None
-) -> EdgeMachine:
+) -> ServerMachine:
     """An edge with a cloud upstream and idle neighbours."""
-    edge = EdgeMachine(
+    edge = server_of(
         make.make_identity("edge", max_waiting=max_waiting),
         HostedModels([make.tiny_manifest()]),
         Connection(None, period_s=0.1, timeout_s=1.0),
         Downstream(None, make_beside),
-        neighbours={name: Connection(None, 0.1, 1.0, "neighbour", name) for name in names},
+        neighbours=[Connection(None, 0.1, 1.0, "neighbour", name) for name in names],
         handover=handover,
     )
     make.hear_from_above(edge, 0.9)
@@ -78,7 +91,7 @@ def reported(name: bytes, at_s: float, backlog_s: float = 0.0) -> Received:
     return beside(Pong(sequence=0, nodes=(NodeTelemetry(tier="edge", backlog_s=backlog_s),)), name, at_s)
 
 
-def report(edge: EdgeMachine, name: bytes, at_s: float, backlog_s: float = 0.0) -> None:
+def report(edge: ServerMachine, name: bytes, at_s: float, backlog_s: float = 0.0) -> None:
     edge.handle(reported(name, at_s, backlog_s))
 
 
@@ -89,14 +102,14 @@ def given_to(out: list[Instruction]) -> list[tuple[bytes, int]]:
     return [(send.peer, message.request_id) for send, message in pairs if isinstance(message, Work)]
 
 
-def busy_edge(*names: bytes) -> EdgeMachine:
+def busy_edge(*names: bytes) -> ServerMachine:
     """An edge whose worker started request 0 at 1.0."""
     edge = make_edge(*names)
     assert [run.request_id for run in runs(edge.handle(work(0, 1.0, (0, 3), 0, budget_s=9.0)))] == [0]
     return edge
 
 
-def handing_edge() -> EdgeMachine:
+def handing_edge() -> ServerMachine:
     """An edge that offloaded request 1 to LEFT at 1.0 with a budget of 0.5 s, and computes request 0."""
     edge = busy_edge(LEFT)
     assert given_to(edge.handle(work(1, 1.0, (0, 3), 0, budget_s=0.5))) == [(LEFT, 1)]
@@ -167,7 +180,7 @@ def test_a_busy_edge_offloads_and_marks_work() -> None:
         Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=0.5, handed_over=True, version=version)
     ]
     assert runs(out) == []
-    assert edge.counters["handed_over"] == 1
+    assert edge.node.counters["handed_over"] == 1
 
 
 @pytest.mark.parametrize(("backlog_s", "handed"), [(JOB_S - 0.0051, True), (JOB_S - 0.0049, False)])
@@ -254,7 +267,7 @@ def test_work_is_offloaded_once() -> None:
     (up,) = sent(edge.handle(computed(run.request_id, 1.1, 1.2, [features()])), "up")
     assert isinstance(up, Work)
     assert up.handed_over
-    assert edge.counters["from_neighbours"] == 1
+    assert edge.node.counters["from_neighbours"] == 1
 
 
 def test_answers_to_a_neighbour_take_the_neighbour_link() -> None:
@@ -292,7 +305,7 @@ def test_the_answer_has_the_times_of_both_edges() -> None:
     assert (own.sent_bytes, own.returned_bytes, own.batch, own.handed_over) == (7, 8, 2, True)
     assert own.handover_bytes[0] > 100
     assert own.handover_bytes[1] == 100
-    assert edge.counters["handovers_answered"] == 1
+    assert edge.node.counters["handovers_answered"] == 1
 
 
 def test_the_breakdown_of_an_offloaded_request_is_complete() -> None:
@@ -328,7 +341,7 @@ def test_refused_requests_run_here(status: str) -> None:
     """A request that the neighbour refuses runs here, and is not offloaded again."""
     edge = handing_edge()
     out = edge.handle(beside(Failure(request_id=1, status=status, message="no"), LEFT, 1.05))  # type: ignore[arg-type]
-    assert (ends(out), given_to(out), edge.counters["taken_back"]) == ([], [], 1)
+    assert (ends(out), given_to(out), edge.node.counters["taken_back"]) == ([], [], 1)
     (run,) = runs(edge.handle(computed(0, 1.0, 1.1, [LOGITS])))
     assert run.request_id == 1
     end = only_end(edge.handle(computed(1, 1.1, 1.2, [LOGITS])))
@@ -357,7 +370,7 @@ def test_requests_of_a_silent_neighbour_run_here() -> None:
     end = only_end(edge.handle(tick(2.05)))
     assert isinstance(end, Failure)
     assert (end.request_id, end.status, end.message) == (1, "deadline", "deadline passed while a neighbour of the edge computed it")
-    assert edge.counters["taken_back"] == 1
+    assert edge.node.counters["taken_back"] == 1
     assert [run.request_id for run in runs(edge.handle(computed(2, 1.0, 2.06, [LOGITS])))] == [3]
     assert [run.request_id for run in runs(edge.handle(computed(3, 2.06, 2.07, [LOGITS])))] == [4]
 
@@ -383,7 +396,7 @@ def test_a_late_answer_is_counted_and_ignored() -> None:
     for request_id in (0, 1, 77):
         assert ends(edge.handle(beside(answer(request_id, THEIRS), LEFT, 1.06, [LOGITS]))) == []
         assert ends(edge.handle(beside(Failure(request_id=request_id, status="internal", message=""), LEFT, 1.06))) == []
-    assert edge.counters["late_handovers"] == 6
+    assert edge.node.counters["late_handovers"] == 6
     edge.handle(computed(0, 1.0, 1.1, [LOGITS]))
     assert isinstance(only_end(edge.handle(computed(1, 1.1, 1.2, [LOGITS]))), Result)
 
@@ -485,7 +498,7 @@ def test_a_status_names_the_neighbours() -> None:
     (status,) = sent(edge.handle(received(StatusQuery(request_id=1), at_s=1.95)), "down")
     assert isinstance(status, StatusReport)
     assert [node.backlog_s for node in status.neighbours] == [0.25]
-    assert [node.tier for node in edge.telemetry(1.5)][:1] == ["edge"]
+    assert [node.tier for node in edge.node.reporter.telemetry(1.5)][:1] == ["edge"]
     assert len([node for node in status.telemetry if node.tier == "edge"]) <= 2
 
 
@@ -498,7 +511,7 @@ def test_neighbours_are_pinged_as_such() -> None:
     assert edge.next_tick_at_s == pytest.approx(1.1)
 
 
-def starting_edge() -> EdgeMachine:
+def starting_edge() -> ServerMachine:
     """An edge that is starting an episode, and waits for LEFT and RIGHT."""
     edge = make_edge(LEFT, RIGHT)
     out = edge.handle(make.start_episode(5, 1.0))
@@ -535,4 +548,4 @@ def test_a_neighbour_starts_an_episode_upstream_only() -> None:
     assert sent(out, "neighbour") == []
     assert any(isinstance(message, StartEpisode) for message in sent(out, "up"))
     assert ends(edge.handle(beside(answer(1, THEIRS), LEFT, 1.2, [LOGITS]))) == []
-    assert edge.counters["late_handovers"] == 1
+    assert edge.node.counters["late_handovers"] == 1

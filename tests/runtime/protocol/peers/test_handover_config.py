@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import tomllib
-from pathlib import Path
 
-import msgspec
 import pytest
 
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import build_machine
-from drlctl.runtime.node.provision import provide
-from drlctl.runtime.node.server import EdgeMachine
+from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.transport.sockets import Context
-from tests.runtime.protocol_helpers import tick
+from tests.runtime.protocol_helpers import tick, tiny_manifest
 
 GOOD = """
 num_edges = 2
@@ -74,14 +71,11 @@ def test_a_nodes_neighbours_are_other_edges(tier: str, neighbours: tuple[str, ..
         NodeConfig(name="x", tier=tier, model_dirs=(), neighbours=neighbours)  # type: ignore[arg-type]
 
 
-def test_an_edge_pings_each_of_its_neighbours_over_the_neighbour_link(digits_model: Path) -> None:
+def test_an_edge_pings_each_of_its_neighbours_over_the_neighbour_link() -> None:
     """An edge sends pings to all configured neighbours, delayed as their link."""
-    config = NodeConfig(
-        name="edge", tier="edge", model_dirs=(str(digits_model),), neighbours=("tcp://a:1", "tcp://b:2"), topology=topology(GOOD)
-    )
-    with Context() as context:
-        machine = build_machine(msgspec.structs.replace(config, preload=False), provide(config, "edge", 1 << 30, context, ""), None)
-    assert isinstance(machine, EdgeMachine)
+    config = NodeConfig(name="edge", tier="edge", neighbours=("tcp://a:1", "tcp://b:2"), topology=topology(GOOD))
+    machine = build_machine(config, Equipment(models=HostedModels([tiny_manifest()])))
+    assert isinstance(machine, ServerMachine)
     pings = [item for item in machine.handle(tick(1.0)) if isinstance(item, Send)]
     assert [(ping.target, ping.peer) for ping in pings] == [("neighbour", b"tcp://a:1"), ("neighbour", b"tcp://b:2")]
     assert [ping.release_at_s for ping in pings] == pytest.approx([1.002, 1.002])

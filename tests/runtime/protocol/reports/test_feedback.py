@@ -33,4 +33,4 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
 def test_a_lost_report_is_no_missed_decision() -> None:
     device = make_device(controller=True)
     device.handle(Undelivered(target="controller", request_id=-1, at_s=1.0))
-    assert not device.counters["undelivered_controller"]
+    assert not device.node.counters["undelivered_controller"]

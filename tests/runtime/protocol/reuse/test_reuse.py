@@ -27,12 +27,12 @@ from drlctl.runtime.messages import (
     TensorSpec,
     Work,
 )
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Inspect, Inspected, Instruction, Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
-from drlctl.runtime.protocol.task import DeviceTask, Task
+from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import LOGITS, decision, features, received, runs, sent, tick, tiny_manifest
@@ -73,8 +73,8 @@ def test_each_model_s_inputs_are_sketched_as_its_own() -> None:
     memory = RequestCache(CacheConfig(max_distance=8), HostedModels([tiny, other]))
     for manifest in (tiny, other):
         values = np.arange(np.prod(manifest.input.shape), dtype=np.uint8).reshape(manifest.input.shape)
-        asked = DeviceTask(request_id=1, peer=b"", arrived_at_s=0.0, expires_at_s=1.0, model=manifest.model, payload=pack([values]))
-        given = Task(request_id=1, peer=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
+        asked = Task(request_id=1, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, model=manifest.model, payload=pack([values]))
+        given = Task(request_id=1, model=manifest.model, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
         given.decision = msgspec.structs.replace(EDGE_ALL, model=manifest.model)
         inspections = [memory.inspect(task, 0, 1.0) for task in (asked, given)]
         first, second = (payload_fingerprint(look.payload, look.sketcher) for look in inspections)
@@ -88,14 +88,12 @@ def a_run(request_id: int) -> Run:
     return Run(request_id=request_id, model="tiny", variant="fp32", start=0, stop=3, exit=1, payload=pack([]), codec="identity", slowdown=1)
 
 
-def compute_on_edge(
-    node: NodeMachine, request_id: int, at_s: float, given: Decision, stage: int, tensor: np.ndarray, **more: str
-) -> Result:
+def compute_on_edge(node: Machine, request_id: int, at_s: float, given: Decision, stage: int, tensor: np.ndarray, **more: str) -> Result:
     (run,) = runs(settle(node, work_of(request_id, at_s, given, stage, tensor, **more)))  # type: ignore[arg-type]
     return result_of(node.handle(worked(run, at_s + LOOK_S)))
 
 
-def counters(node: NodeMachine, at_s: float) -> dict[str, int]:
+def counters(node: Machine, at_s: float) -> dict[str, int]:
     *_, status = sent(node.handle(received(StatusQuery(request_id=99), at_s=at_s)), "down")  # expired requests come before it
     assert isinstance(status, StatusReport)
     return status.counters

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.protocol.reuse.streams import StreamAnswer, StreamName, Streams
+from drlctl.runtime.protocol.reuse.streams import ExitAnswer, StreamName, Streams
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
-ANSWER = StreamAnswer(prediction=1, confidence=0.5, exit=0)
+ANSWER = ExitAnswer(prediction=1, confidence=0.5, exit=0)
 FRAME = np.zeros((2, 2), dtype=np.float32)
 
 

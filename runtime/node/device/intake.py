@@ -1,0 +1,123 @@
+"""The intake of a device: it checks a client's request, limits the requests in flight, and filters the frames of streams."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.inference.difficulty import DifficultyPredictor
+from drlctl.runtime.messages import Status, Submit, client_of
+from drlctl.runtime.node.device.request import DeviceRequest, check_decision
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.events import Inspect, Inspected, Received
+from drlctl.runtime.protocol.reuse.streams import ExitAnswer, StreamName, Streams
+from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
+
+
+class Intake:
+    """Turns a Submit into a request. `streams`: None without a frame filter. `difficulty`: model -> its predictor, if it has one."""
+
+    def __init__(
+        self, node: NodeMachine, max_in_flight: int, streams: Streams | None, difficulty: Mapping[str, DifficultyPredictor]
+    ) -> None:
+        self.streams = streams
+        self._node = node
+        self._max_in_flight = max_in_flight
+        self._shares = node.identity.tenancy.bounds(max_in_flight)
+        self._difficulty = difficulty
+
+    def refusal(self, submit: Submit, payload: Payload) -> tuple[Status, str] | None:
+        """The status and the reason if the device does not accept the request."""
+        try:
+            self._check(submit, payload)
+        except InvalidInput as exc:
+            return "bad_input", str(exc)
+        if self._node.is_stopping:
+            return "peer_lost", "the device is stopping"
+        if len(self._node.pipeline.tasks) >= self._max_in_flight:
+            return "overload", f"{self._max_in_flight} requests are in flight"
+        if not self._has_room(submit.tenant):
+            self._node.counters["refused_tenant_full"] += 1
+            return "overload", f"tenant {submit.tenant!r} has its share of requests in flight already"
+        return None
+
+    def _check(self, submit: Submit, payload: Payload) -> None:
+        manifest = self._node.models.find(submit.model)
+        version = self._node.models.versions[submit.model]
+        if submit.version and submit.version != version:
+            raise InvalidInput(
+                f"the device has version {version} of {submit.model}, but the client expects {submit.version};"
+                " connect again to use the device's version"
+            )
+        manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
+        if self._node.identity.tenancy.lane(submit.tenant) not in self._shares:
+            raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
+        if payload.codec != IDENTITY:
+            raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
+        if submit.decision is not None:
+            check_decision(manifest, submit.decision, self._max_similarity(submit), self._node.counters)
+
+    def _max_similarity(self, submit: Submit) -> float:
+        identity = self._node.identity
+        lane = identity.tenancy.lane(submit.tenant)
+        of_tenant = (tenant.max_similarity for tenant in identity.tenancy.tenants if tenant.name == lane)
+        return min(identity.max_similarity, submit.max_similarity, *of_tenant)
+
+    def _has_room(self, tenant: str) -> bool:
+        """Whether the tenant may have one more request in flight. Each has a share, as in the queue."""
+        if len(self._shares) == 1:
+            return True
+        lane_of = self._node.identity.tenancy.lane
+        lane = lane_of(tenant)
+        return sum(lane_of(task.tenant) == lane for task in self._node.pipeline.tasks.values()) < self._shares[lane]
+
+    def accept(self, request_id: int, submit: Submit, event: Received) -> DeviceRequest:
+        """The request with this local id. Its task is in the node's pipeline, which enforces the deadline."""
+        task = Task(
+            request_id=request_id,
+            model=submit.model,
+            sender=event.peer,
+            arrived_at_s=event.at_s,
+            expires_at_s=event.at_s + max(0.0, submit.deadline_s - submit.waited_s),
+            payload=event.payload,
+            tenant=submit.tenant,
+            fresh=submit.fresh,
+        )
+        self._node.pipeline.accept(task)
+        return DeviceRequest(
+            task=task,
+            submit=submit,
+            input=event.payload if submit.decision is None else NO_PAYLOAD,
+            file_bytes=len(event.payload.frames[0]) if self._node.models.find(submit.model).is_file(event.payload.specs) else 0,
+            max_similarity=self._max_similarity(submit),
+            stream=StreamName(client_of(request_id), submit.tenant, submit.model, submit.stream) if submit.stream else None,
+        )
+
+    def inspection(self, request: DeviceRequest) -> Inspect | None:
+        """The instruction to inspect the input for the filter, the cache and the difficulty predictor; None if none needs it."""
+        task = request.task
+        side = self.streams.config.side if self.streams is not None and request.stream is not None and not task.fresh else 0
+        difficulty = self._difficulty.get(task.model) if request.submit.decision is None else None
+        if not side and difficulty is None and (task.fresh or not self._node.cache.in_use):
+            return None
+        return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side, difficulty=difficulty)
+
+    def skip(self, request: DeviceRequest, event: Inspected) -> ExitAnswer | None:
+        """End the task of an unchanged frame, and return the answer to the last processed one. None for other inputs."""
+        if self.streams is None or request.stream is None or event.thumbnail is None:
+            return None
+        request.filter_result = self.streams.check(request.stream, event.thumbnail, request.task.arrived_at_s)
+        if not request.filter_result.skip:
+            return None
+        request.task.reused = "filter-unchanged"
+        request.task.reused_at = "device"
+        self._node.pipeline.remove(request.task)
+        return self.streams.answer(request.stream)
+
+    def answered(self, request: DeviceRequest, answer: ExitAnswer) -> None:
+        """Keep a frame's prediction for unchanged frames, but not that of a similar input, whose error would spread."""
+        if self.streams is None or request.stream is None or request.filter_result is None:
+            return
+        if answer.prediction is not None and request.task.reused != "cache-similar":
+            self.streams.processed(request.stream, request.filter_result, answer)

@@ -1,0 +1,160 @@
+"""The outcomes of a device's requests: the answer, the parts of the latency, and the energy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.energy.model import ComputePower
+from drlctl.runtime.energy.radio import Radio, Transmission
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.inference.answers import best_class, is_answer
+from drlctl.runtime.messages import Breakdown, Outcome, Span, Status, Submit, request_id_of
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.device.totals import EndedRequests
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.reuse.streams import ExitAnswer
+from drlctl.runtime.transport.codecs.payload import Payload, unpack
+
+NO_SPAN = Span()
+ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
+
+
+def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
+    """The meaning of an exit's output; None unless the model can have computed it."""
+    try:
+        tensors = unpack(logits).tensors
+    except MalformedMessage:
+        return None
+    if not 0 <= exit < len(manifest.exit_ends) or not is_answer(manifest, variant, exit, tensors):
+        return None
+    prediction, confidence = best_class(manifest, tensors) or (None, None)
+    return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
+
+
+class Outcomes:
+    """Accounts for the energy of requests, builds their outcomes, and counts them."""
+
+    def __init__(self, node: NodeMachine, power: ComputePower, radio: Radio) -> None:
+        self.totals = EndedRequests()
+        self._node = node
+        self._power = power
+        self._radio = radio
+
+    def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
+        """The radio sends the request's work."""
+        request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
+
+    def lost(self, request: DeviceRequest, at_s: float) -> None:
+        """The request's decision was lost. The energy of its computation still counts."""
+        request.spent_joules = self._energy_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
+
+    def refused(self, submit: Submit, status: Status, message: str) -> Outcome:
+        """The outcome of a request that was not accepted."""
+        self._node.counters[f"failed_{status}"] += 1
+        return Outcome(
+            request_id=submit.request_id,
+            status=status,
+            message=message,
+            latency_s=submit.waited_s,
+            deadline_s=submit.deadline_s,
+            breakdown=Breakdown(client_s=submit.waited_s),
+            tenant=submit.tenant,
+        )
+
+    def ended(self, request: DeviceRequest, status: Status, message: str, answer: ExitAnswer | None, at_s: float) -> Outcome:
+        """The outcome of an accepted request."""
+        node = self._node
+        task = request.task
+        if task.answered_at_s:
+            request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=task.returned_bytes, direction="down"))
+        edge, cloud = (*task.upstream_spans, NO_SPAN, NO_SPAN)[:2]
+        memory = node.peers.up.memory_bytes() if node.peers.up is not None else {}
+        latency_s = request.submit.waited_s + at_s - task.arrived_at_s
+        node.counters["results" if status == "ok" else f"failed_{status}"] += 1
+        self.totals.add(request, status, latency_s)
+        return Outcome(
+            request_id=request_id_of(task.request_id),
+            status=status,
+            message=message,
+            decision=task.decision,
+            decided_by=request.decided_by,
+            latency_s=latency_s,
+            deadline_s=request.submit.deadline_s,
+            breakdown=_breakdown(request, edge, cloud, at_s),
+            exit=answer.exit if answer is not None else None,
+            prediction=answer.prediction if answer is not None else None,
+            confidence=answer.confidence if answer is not None else None,
+            energy_joules=self._energy_joules(request, at_s),
+            link_bytes=(task.sent_bytes, edge.sent_bytes),
+            down_bytes=(task.returned_bytes, edge.returned_bytes),
+            leakage=1.0 if task.sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
+            memory_bytes=(node.reporter.memory_bytes, memory.get("edge", 0), memory.get("cloud", 0)),
+            reused=task.reused,
+            reused_at=task.reused_at,
+            tenant=task.tenant,
+            batch=(task.batch, edge.batch, cloud.batch),
+            handed_over=edge.handed_over,
+            handover_bytes=edge.handover_bytes,
+        )
+
+    def _energy_joules(self, request: DeviceRequest, at_s: float) -> float:
+        """Energy for the request until `at_s`. A computation that continues after the deadline counts until the deadline."""
+        task = request.task
+        until_s = task.computed_at_s or min(at_s, task.expires_at_s)
+        busy_s = (until_s - task.started_at_s) / task.rows if task.started_at_s else 0.0  # the rows of a batch share its duration
+        return self._power.above_idle_joules(busy_s + task.inspect_s) + request.spent_joules
+
+
+def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> Breakdown:
+    """Divide the latency of a request into parts that do not overlap.
+
+    Other hosts report only durations. The time on a link is the wait for the answer minus the dwell of the node that answered.
+    For a failed request, parts that it did not reach are 0.
+    """
+    task = request.task
+    marks = _device_marks(request, at_s)
+    return Breakdown(
+        client_s=request.submit.waited_s,
+        preprocess_s=marks["preprocess"],
+        decision_s=marks["decision"],
+        queue_s=(marks["queue"], edge.queue_s, cloud.queue_s),
+        compute_s=(max(0.0, marks["compute"] - task.codec_s), edge.compute_s, cloud.compute_s),
+        codec_s=(task.codec_s, edge.codec_s, cloud.codec_s),
+        serialise_s=(marks["serialise"], _rest_s(edge), _rest_s(cloud)),
+        transfer_s=(marks["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
+        postprocess_s=marks["postprocess"],
+        reuse_s=(task.reuse_s, edge.reuse_s, cloud.reuse_s),
+        handover_s=edge.handover_s,
+        load_s=(marks["load"], edge.load_s, cloud.load_s),
+    )
+
+
+def _rest_s(span: Span) -> float:
+    """The part of a node's dwell outside all other parts: handling messages."""
+    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s + span.load_s + span.handover_s
+    return span.dwell_s - known_s
+
+
+def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
+    """The device's own intervals in order. Each ends where the next one begins."""
+    task = request.task
+    instants = [("reuse", task.inspected_at_s)] if task.inspected_at_s else []
+    instants += [("preprocess", request.asked_at_s), ("decision", request.decided_at_s)]
+    if task.wanted_at_s:
+        instants.append(("load", task.loaded_at_s))
+    if task.started_at_s:
+        instants += [("queue", task.started_at_s), ("compute", task.computed_at_s)]
+    elif task.state not in ("loading", "above"):
+        instants.append(("queue", 0.0))  # it ended while it waited
+    if task.handed_at_s:
+        instants += [("serialise", task.handed_at_s), ("upstream", task.answered_at_s)]
+    instants.append(("postprocess", at_s))
+    marks = dict.fromkeys(("reuse", "preprocess", "decision", "load", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
+    previous_s = task.arrived_at_s
+    for name, instant_s in instants:
+        end_s = instant_s if instant_s else at_s  # the request ended within this part
+        marks[name] = end_s - previous_s
+        previous_s = end_s
+    return marks

@@ -1,0 +1,64 @@
+"""A request on the device: what only the device knows about it, beside the task that it has on every node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.inference.filter import FilterResult
+from drlctl.runtime.messages import DecidedBy, Decision, Observation, Submit
+from drlctl.runtime.protocol.reuse.streams import StreamName
+from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+
+
+@dataclass(slots=True)
+class DeviceRequest:
+    """An unfinished request on the device. Its fields are grouped by the part that sets them."""
+
+    task: Task
+    submit: Submit
+    input: Payload = NO_PAYLOAD
+    """Kept if the device may decide the request again."""
+    file_bytes: int = 0
+    """Size of the input if it is a picture file; 0 if it is tensors."""
+    max_similarity: float = 1.0
+    """As in Observation: the strictest of the limits of the device, the tenant and the request."""
+    stream: StreamName | None = None
+    """Set if the input is a frame of a stream."""
+    filter_result: FilterResult | None = None
+    difficulty: tuple[float, ...] = ()
+    """As in Observation."""
+
+    observation: Observation | None = None
+    """The observation for its first decision; None if the client decides."""
+    asked_at_s: float = 0.0
+    decided_at_s: float = 0.0
+    decided_by: DecidedBy = "nobody"
+    num_losses: int = 0
+    """How often it was lost with a tier above."""
+
+    computes_on: tuple[bool, bool, bool] = (False, False, False)
+    """Per tier, whether its decision gives the tier something to compute."""
+    uplink_bytes: int = 0
+    """Expected size of the message on the uplink; 0 if there is none."""
+    wan_bytes: int = 0
+    above_s: tuple[float, ...] = ()
+    """Expected time of its computations on edge and cloud; empty if it does not leave the device."""
+
+    spent_joules: float = 0.0
+    """Marginal energy of its transfers (runtime/energy/radio.py), and of computations for a decision that was lost."""
+
+
+def check_decision(manifest: Manifest, decision: Decision, max_similarity: float, counters: Counter[str]) -> None:
+    """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
+    manifest.check(decision)
+    similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
+    if similarity > max_similarity:
+        counters["over_max_similarity"] += 1
+        raise InvalidDecision(
+            f"decision {decision.label()} sends data from which the picture can be rebuilt with an SSIM of {similarity:.2f};"
+            f" this request allows at most {max_similarity:.2f} (max_similarity): compute more stages on the device"
+        )

@@ -1,0 +1,258 @@
+"""The way of a task through one node, in the order of the methods below. It is the same on device, edge and cloud.
+
+    accept --> [inspect --> cache] --> [load] --> queue --> compute --+--> Finished       if the exit is in this node's stages
+                                                                      +--> node above --> Finished, or Lost
+    or, at any time, Failed (deadline, overload, peer_lost, bad_input, internal)
+
+The pipeline answers nobody. It returns Finished, Failed or Lost, and the owner of the node acts (server.py, device/machine.py).
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status, local_id
+from drlctl.runtime.protocol.admission import refusal_if_late
+from drlctl.runtime.protocol.events import Computed, Inspected, Received, RunBatch, RunMeasure
+from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
+from drlctl.runtime.protocol.loading.downloads import Trouble
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.table import Peer, Peers
+from drlctl.runtime.protocol.queue.load_queue import LoadQueue
+from drlctl.runtime.protocol.queue.measurements import Measurements
+from drlctl.runtime.protocol.queue.scheduler import Scheduler
+from drlctl.runtime.protocol.reuse.result_cache import RequestCache
+from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
+from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
+from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
+
+TOO_LATE = Refusal(reason="wait", message="the request has waited too long to be answered in time")
+
+
+@dataclass(slots=True)
+class Pipeline:
+    """The unfinished tasks of a node, and the parts through which they pass."""
+
+    identity: Identity
+    models: HostedModels
+    cache: RequestCache
+    load_queue: LoadQueue
+    scheduler: Scheduler
+    measurements: Measurements
+    peers: Peers
+    counters: Counter[str]
+    tasks: dict[int, Task] = field(default_factory=dict)
+    """By local id: peer, the peer's client and request id, combined into one number (runtime/messages/common.py)."""
+    _deadlines: list[tuple[float, int]] = field(default_factory=list)
+
+    def accept(self, task: Task) -> None:
+        """Take a task. From now on it ends by its deadline."""
+        self.tasks[task.request_id] = task
+        self.counters["requests"] += 1
+        heapq.heappush(self._deadlines, (task.expires_at_s, task.request_id))
+
+    def inspected(self, event: Inspected) -> Task | None:
+        """The task whose input was inspected, with its fingerprint; None if it has ended."""
+        task = self.tasks.get(event.request_id)
+        if task is None or task.state != "inspecting" or task.payload is not event.payload:
+            self.counters["late_inspections"] += 1
+            return None
+        if not event.error:
+            task.state = "ready"
+            task.fingerprint = event.fingerprint
+            task.inspect_s = event.finished_at_s - event.started_at_s
+            task.inspected_at_s = task.ready_at_s = event.at_s
+        return task
+
+    def recall(self, task: Task, decision: Decision, stage: int, at_s: float) -> list[Effect]:
+        """Finish the task from the cache; empty if the answer is not there."""
+        finished = self.cache.recall(task, decision, stage, self.identity.tier, at_s)
+        if finished is None:
+            return []
+        self.remove(task)
+        return [finished]
+
+    # ------------------------------------------------------------ this node's stages
+
+    def run(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
+        """Compute this node's stages, if the decision gives it any. Encode the tensors if needed. Else pass the work up unchanged."""
+        task.state = "queued"
+        manifest = self.models.of(decision)
+        start, stop = manifest.stage_range(decision, self.identity.tier)
+        if start == stop and is_encoded(task.payload, decision, manifest):
+            refusal = self.scheduler.count_passing(task, at_s)
+            return self.refuse(task, refusal) if refusal is not None else self._pass_up(task, decision, stop, task.payload, at_s)
+        trouble = self.load_queue.enter(task, decision, at_s)
+        if trouble is not None:
+            return self.refuse(task, trouble)
+        return self._queue(task, decision, at_s) if task.state == "queued" else []
+
+    def load(self, at_s: float) -> list[Effect]:
+        """Load segments for waiting tasks and measurements, and queue those whose segments are in memory."""
+        out: list[Effect] = []
+        while self.load_queue.num_waiting:
+            instructions, ended = self.load_queue.step(self.tasks)
+            out += instructions
+            if not ended:
+                break
+            for waiting, segments, trouble in ended:
+                if isinstance(waiting, RunMeasure):
+                    out += self.measurements.go_on(waiting, trouble, at_s)
+                elif trouble is not None:
+                    out += self.refuse(waiting, trouble)
+                else:
+                    assert waiting.decision is not None, "segments are loaded after the decision"
+                    waiting.state = "queued"
+                    waiting.segments = segments
+                    waiting.loaded_at_s = waiting.ready_at_s = at_s
+                    out += self._queue(waiting, waiting.decision, at_s)
+        return out
+
+    def _queue(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
+        refusal = self.scheduler.offer(task, decision, at_s)
+        return self.refuse(task, refusal) if refusal is not None else []
+
+    def start_next(self, at_s: float) -> list[Effect]:
+        """Give the idle worker its next job, and refuse the tasks that have waited too long."""
+        job, late = self.scheduler.start_next(self.tasks, at_s)
+        out: list[Effect] = [job] if job is not None else []
+        if job is not None and not isinstance(job, RunMeasure):
+            rows = job.rows if isinstance(job, RunBatch) else (job,)
+            if len(rows) > 1:
+                self.counters["batches"] += 1
+                self.counters["batched_requests"] += len(rows)
+            for row in rows:
+                task = self.tasks[row.request_id]
+                task.state = "computing"
+                task.started_at_s = at_s
+                task.rows = len(rows)
+        for request_id in late:
+            out += self.refuse(self.tasks[request_id], TOO_LATE)
+        return out
+
+    def on_computed(self, event: Computed, at_s: float) -> list[Effect]:
+        """The worker has computed a task's stages."""
+        self.counters["overruns"] += event.overran
+        task = self.tasks.get(event.request_id)
+        if task is None or task.decision is None or task.state != "computing":
+            self.counters["late_computations"] += 1
+            return []
+        if event.error:
+            return self.fail(task, "bad_input" if event.bad_input else "internal", event.error)
+        task.started_at_s = event.started_at_s
+        task.computed_at_s = event.finished_at_s
+        task.codec_s = event.codec_s
+        task.batch = event.batch
+        task.segments = ()
+        if event.exit is not None:
+            self.remove(task)
+            return [Finished(task, event.payload, event.exit)]
+        _, stop = self.models.of(task.decision).stage_range(task.decision, self.identity.tier)
+        return self._pass_up(task, task.decision, stop, event.payload, at_s)
+
+    # ------------------------------------------------------------ the stages of other nodes
+
+    def _pass_up(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> list[Effect]:
+        above = self.peers.above
+        if above is None or not above.connection.takes_work:
+            return [Lost(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}")]
+        version = self.models.versions[task.model]
+        other = above.connection.other_version(task.model, version, with_cloud=self._uses_cloud(decision))
+        if other is not None:
+            self.counters["other_version"] += 1
+            return [Lost(task, other_version_text(f"the {other.tier}", task.model, other.versions[task.model], version))]
+        if self.identity.tenancy.admission and (refusal := self._late_on_link(task, decision, payload, above.connection, at_s)):
+            return self.refuse(task, refusal)
+        return [above.send(task, decision, stage, payload, version, at_s)]
+
+    def _uses_cloud(self, decision: Decision) -> bool:
+        return decision.cuts[1] < self.models.of(decision).end(decision)
+
+    def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
+        """Refuse a request that would wait too long for the link to the node above."""
+        above_s = self.scheduler.time_above_s(decision)
+        size = num_bytes(payload.frames) + HEADER_BYTES
+        sending_s = up.sending_until_s(task.request_id, size, at_s, task.expires_at_s - above_s)
+        return refusal_if_late(up.wait_s(at_s), sending_s + above_s, task.expires_at_s - at_s)
+
+    def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
+        """A peer has answered."""
+        task = peer.release(local_id(result.client, result.request_id))
+        if task is None:
+            self.counters["late_handovers" if peer.is_neighbour else "late_results"] += 1
+            return []
+        task.reused = result.reused
+        task.reused_at = result.reused_at
+        if task.state == "beside" and task.handover is not None:
+            self.counters["handovers_answered"] += 1
+            task.handover.ended_at_s = event.at_s
+            task.handover.returned_bytes = event.num_bytes
+            task.handover.span = result.spans[0] if result.spans else Span()
+            task.upstream_spans = result.spans[1:]
+        else:
+            task.answered_at_s = event.at_s
+            task.returned_bytes = event.num_bytes
+            task.upstream_spans = result.spans
+            peer.breakers.answered(TIERS[1 : 1 + len(result.spans)])
+        del self.tasks[task.request_id]
+        return [Finished(task, event.payload, result.exit)]
+
+    def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
+        """A peer has given up. A neighbour's reason, such as a full queue, need not apply here, so the task is only Lost."""
+        task = peer.release(local_id(failure.client, failure.request_id))
+        if task is None or task.decision is None:
+            if peer.is_neighbour:
+                self.counters["late_handovers"] += 1
+            return []
+        is_lost = failure.status == "peer_lost"
+        if is_lost or failure.status == "internal":
+            peer.breakers.failed("cloud" if self._uses_cloud(task.decision) else "edge", at_s, is_lost=is_lost)
+        return [Lost(task, failure.message)] if is_lost or peer.is_neighbour else self.fail(task, failure.status, failure.message)
+
+    # ------------------------------------------------------------ ending without a result
+
+    def expire(self, at_s: float) -> list[Effect]:
+        """Fail the tasks whose deadline has passed. Call it before each event, so that an answer after the deadline is always late."""
+        out: list[Effect] = []
+        while self._deadlines and self._deadlines[0][0] <= at_s:
+            task = self.tasks.get(heapq.heappop(self._deadlines)[1])
+            if task is not None and task.expires_at_s <= at_s:
+                out += self.fail(task, "deadline", f"deadline passed {task.whereabouts(self.identity.tier)}")
+        return out
+
+    @property
+    def next_deadline_s(self) -> float:
+        """When `expire` is due."""
+        while self._deadlines and self._deadlines[0][1] not in self.tasks:
+            heapq.heappop(self._deadlines)
+        return self._deadlines[0][0] if self._deadlines else math.inf
+
+    def refuse(self, task: Task, why: Refusal | Trouble) -> list[Effect]:
+        """Fail a task that admission control refuses, or whose segments are unavailable."""
+        if isinstance(why, Refusal):
+            self.counters[f"refused_{why.reason}"] += 1
+        return self.fail(task, why.status, f"{self.identity.tier}: {why.message}")
+
+    def fail(self, task: Task, status: Status, message: str) -> list[Effect]:
+        """End a task without a result."""
+        self.remove(task)
+        return [Failed(task, status, message)]
+
+    def remove(self, task: Task) -> None:
+        """Forget a task. Its job stays in the queue until its turn."""
+        del self.tasks[task.request_id]
+        for peer in self.peers.active:
+            peer.release(task.request_id)
+
+
+def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:
+    """Whether the payload can be sent as it is. Codecs for tensors do not apply to picture files."""
+    if payload.codec == decision.codec:
+        return True
+    return payload.codec == IDENTITY and manifest.is_file(payload.specs) and not is_for_pictures(decision.codec)

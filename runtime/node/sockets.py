@@ -1,0 +1,129 @@
+"""The sockets of a node's process: they turn arriving messages into events, and perform Send and Connect."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage
+from drlctl.runtime.messages import Refused
+from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, Received, Rejected, Send, Source
+from drlctl.runtime.protocol.permissions import Permissions
+from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
+from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller
+
+log = logging.getLogger(__name__)
+
+DRAIN_MESSAGES = 64
+"""Most messages that are read from one socket before the others are read."""
+
+
+class _Outgoing(NamedTuple):
+    source: Source
+    address: bytes
+    dealer: Dealer
+
+
+class NodeSockets:
+    """The socket on which a node listens, and one for each peer and controller. Call `close` at the end."""
+
+    def __init__(self, context: Context, listen: str, permissions: Permissions) -> None:
+        self.router = context.router(listen)
+        self.poller = Poller([self.router])
+        self._context = context
+        self._permissions = permissions
+        self._dealers: dict[tuple[Source, bytes], Dealer] = {}
+        self._by_endpoint: dict[Endpoint, _Outgoing] = {}
+        """The same by dealer, and by its monitor."""
+
+    def add(self, source: Source, address: bytes) -> None:
+        """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
+        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=source != "controller")
+        for endpoint in _endpoints(dealer):
+            self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
+            self.poller.add(endpoint)
+
+    def _remove(self, source: Source, address: bytes) -> None:
+        dealer = self._dealers.pop((source, address))
+        for endpoint in _endpoints(dealer):
+            del self._by_endpoint[endpoint]
+            self.poller.remove(endpoint)
+        dealer.close()
+
+    def connect(self, connect: Connect) -> list[Rejected]:
+        """Perform a Connect. An edge or controller without a valid address never answers; the result has one event for each controller."""
+        known = {address for source, address in self._dealers if source == connect.target}
+        for address in known - connect.addresses:
+            self._remove(connect.target, address)
+        rejected = []
+        for address in connect.addresses - known:
+            try:
+                if connect.target == "controller":
+                    self._permissions.check_controller(address.decode())
+                self.add(connect.target, address)
+            except InvalidConfig as exc:
+                log.warning("cannot connect to %s: %s", "an edge" if connect.target == "up" else "the controller", exc)
+                if connect.target == "controller":
+                    rejected.append(Rejected(reason=str(exc), at_s=time.perf_counter()))
+        return rejected
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for source, address in list(self._dealers):
+            self._remove(source, address)
+        self.router.close()
+
+    def send(self, send: Send) -> bool:
+        """Whether a socket has accepted the message."""
+        try:
+            frames = send.frames
+        except (OverflowError, TypeError, ValueError) as exc:  # a programming error must not end the node
+            log.error("cannot encode %s: %s", type(send.message).__name__, exc)
+            return False
+        if send.target == "down":
+            return self.router.send(send.peer, frames)
+        dealer = self._dealers.get((send.target, send.peer))
+        return dealer is not None and dealer.send(frames)
+
+    def read(self, endpoint: Endpoint) -> Iterator[Event]:
+        """The events of an endpoint that the poller has returned. Each is read when the one before has been handled."""
+        if endpoint is self.router:
+            for _ in range(DRAIN_MESSAGES):
+                if (received := self.router.recv()) is None:
+                    return
+                yield self._event("down", *received)
+        elif endpoint in self._by_endpoint:  # else an earlier event has closed it
+            source, address, dealer = self._by_endpoint[endpoint]
+            change = dealer.monitor.next()[0] if dealer.monitor is not None and endpoint is dealer.monitor else None
+            for _ in range(DRAIN_MESSAGES if change in (None, "closed") else 0):  # answers may have arrived before the end
+                if (frames := dealer.recv()) is None:
+                    break
+                yield self._event(source, address, frames)
+            if change in ("opened", "closed"):
+                yield ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter())
+
+    def moving(self, at_s: float) -> list[ConnectionChanged]:
+        """An event for each connection to a peer that is moving a large message."""
+        moving = [key for key, dealer in self._dealers.items() if dealer.monitor is not None and dealer.is_moving()]
+        return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
+
+    def _event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected:
+        at_s = time.perf_counter()
+        try:
+            message, payload = unseal(frames)
+        except MalformedMessage as exc:
+            log.debug("malformed message from %s: %s", source, exc)
+            return Rejected(reason=str(exc), at_s=at_s)
+        refusal = self._permissions.refusal(source, message, self.router.sender if source == "down" else None)
+        if not refusal:
+            return Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer)
+        request_id = getattr(message, "request_id", None)
+        if source == "down" and request_id is not None:
+            self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))
+        return Rejected(reason=refusal, at_s=at_s)
+
+
+def _endpoints(dealer: Dealer) -> list[Endpoint]:
+    return [dealer] if dealer.monitor is None else [dealer, dealer.monitor]
