@@ -74,7 +74,7 @@ def replays_page(tables: Path) -> str:
             f"`drlctl study replay {name}`",
         ]
         for each in played:
-            parts += [f"### {each.name}", table(grid(each).header, grid(each).rows)]
+            parts += [f"### {each.name}", table(("", *grid(each).header[1:]), grid(each).rows)]
         parts += ["Assumptions:", "\n".join(f"- {line}" for line in folder.replay.assumptions)]
     return page("Replays of papers", introduction, "## Who is ahead", "\n".join(outcomes), *parts)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import math
 import multiprocessing
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -106,7 +105,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     for line in (*scenario.topology.emulation_notice(), *training_notice(scenario)):
         note(line)
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else NUM_EPISODES[simulator_for(scenario, ())]))
-    folder = create_run(root, for_evaluation(scenario), command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=name)
+    folder = create_run(root, for_evaluation(scenario), seeds=seeds, learned=LEARNED, name=name)
     build_model(steps, scenario)
     profile = measure(steps, scenario, folder)
     evaluated, bundle, simulated = learn_and_simulate(steps, scenario, profile, seed, seeds, folder)
@@ -174,5 +173,5 @@ def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path
         steps.step("live", f"check the simulator live: {LEARNED} in a daemon, {' and '.join(names)}") as line,
         live_matchup(scenario, profile, names, bundle) as matchup,
     ):
-        check = create_run(folder.path, scenario, command=["drlctl", *sys.argv[1:]], seeds=seeds, learned=LEARNED, name=folder.live.name)
+        check = create_run(folder.path, scenario, seeds=seeds, learned=LEARNED, name=folder.live.name)
         return compare(msgspec.structs.replace(matchup, make_simulator=None), check, line)

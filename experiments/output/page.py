@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from html import escape
 from itertools import groupby
 from pathlib import Path
@@ -39,10 +39,10 @@ th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap; border-b
   vertical-align: top; }
 th:first-child, td:first-child, .text { text-align: left; }
 td.prose { white-space: normal; min-width: 14rem; }
-thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; }
+thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; white-space: normal; }
 th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); }
 tr.learned, tr.learned td:first-child { background: var(--mark); } tr.learned td:first-child { font-weight: 700; }
-td.best b, b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
+b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
 .swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem; margin-right: .5rem; }
 figure { margin: .6rem 0 0; min-width: 0; max-width: 34rem; }
@@ -63,14 +63,14 @@ def write_page(report: Report, path: Path, plots: Path) -> None:
     """Write the page, and its figures into the folder `plots`.  Raises OSError, and MissingExtra without matplotlib."""
     from drlctl.experiments.output.style import write_figure
 
-    figures = [block for block in report.blocks("page") if isinstance(block, Plot)]
+    figures = [block for block in report.blocks if isinstance(block, Plot)]
     pictures = {plot.name: write_figure(plots / plot.name, plot.draw) for plot in figures}
     write_atomically(path, as_html(report, pictures).encode())
 
 
 def as_html(report: Report, pictures: Mapping[str, bytes]) -> str:
     """The whole document.  `pictures` has the PNG of each plot by name; a plot without one is left out."""
-    sections = [_section(section, pictures) for section in report.sections if section.only != "terminal"]
+    sections = [_section(section, pictures) for section in report.sections_for("page")]
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
@@ -153,83 +153,6 @@ def _tag(name: str, text: str, kind: str = "") -> str:
 
 def _escaped(text: str) -> str:
     return escape(printable(text))
-
-
-def page(title: str, sections: Iterable[str]) -> str:
-    """The whole document; `sections` are HTML, `title` is plain text."""
-    return (
-        '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{escape(title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
-        + "\n".join(sections)
-        + "\n</main>\n</body>\n</html>\n"
-    )
-
-
-def heading(text: str) -> str:
-    """The title at the top of the page, plain text."""
-    return f"<h1>{escape(text)}</h1>"
-
-
-def section(title: str, *content: str) -> str:
-    """A titled section; `content` is HTML."""
-    return f"<section>\n<h2>{escape(title)}</h2>\n" + "\n".join(content) + "\n</section>"
-
-
-def paragraph(text: str, kind: str = "") -> str:
-    """A paragraph of plain text, with an optional CSS class."""
-    return f"<p{_class(kind)}>{escape(text)}</p>"
-
-
-def bullets(lines: Sequence[str], empty: str = "nothing") -> str:
-    """A list of plain-text lines; `empty` where there are none."""
-    return "<ul>" + "".join(f"<li>{escape(line)}</li>" for line in lines) + "</ul>" if lines else paragraph(empty, "soft")
-
-
-def card(title: str, body: str, kind: str) -> str:
-    """A titled box of class `kind`; `body` is HTML."""
-    return f'<div class="card {kind}"><h3>{escape(title)}</h3>{body}</div>'
-
-
-def facts(pairs: Iterable[tuple[str, str]]) -> str:
-    """A list of names and values, plain text."""
-    return "<dl>" + "".join(f"<dt>{escape(name)}</dt><dd>{escape(value)}</dd>" for name, value in pairs) + "</dl>"
-
-
-def code(text: str) -> str:
-    """A block of code."""
-    return f"<pre>{escape(text)}</pre>"
-
-
-def side_by_side(blocks: Iterable[str]) -> str:
-    """HTML blocks in two columns, in one on narrow screens."""
-    return '<div class="columns">' + "\n".join(blocks) + "</div>"
-
-
-def picture(png: bytes, title: str, caption: str) -> str:
-    """An inline PNG with a caption."""
-    source = f"data:image/png;base64,{b64encode(png).decode()}"
-    image = f'<img src="{source}" alt="{escape(f"{title}. {caption}", quote=True)}">'
-    return f"<figure><h3>{escape(title)}</h3>{image}<figcaption>{escape(caption)}</figcaption></figure>"
-
-
-def table(header: Sequence[str], rows: Iterable[tuple[str, Sequence[str]]]) -> str:
-    """A table that scrolls sideways on narrow screens; `header` is plain text, a row is (CSS class, <td> cells as HTML)."""
-    head = "".join(f'<th scope="col">{escape(title)}</th>' for title in header)
-    body = "\n".join(f"<tr{_class(kind)}>{''.join(cells)}</tr>" for kind, cells in rows)
-    return f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody>\n</table></div>'
-
-
-def cell(text: str, below: str = "", kind: str = "") -> str:
-    """A table cell of plain text, with a smaller line below."""
-    value = f"<b>{escape(text)}</b>" if kind else escape(text)
-    return f"<td{_class(kind)}>{value}{f'<small>{escape(below)}</small>' if below else ''}</td>"
-
-
-def swatch_cell(text: str, colour: str | None) -> str:
-    """A table cell with a square of colour before its text; None is the colour of text."""
-    return f'<td><span class="swatch" style="background:{escape(colour or "var(--ink)", quote=True)}"></span>{escape(text)}</td>'
 
 
 def _class(kind: str) -> str:

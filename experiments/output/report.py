@@ -6,7 +6,7 @@ of these writers escapes it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -106,8 +106,11 @@ class Report(msgspec.Struct, frozen=True):
     """Of the page."""
     sections: Sequence[Section]
 
-    def blocks(self, medium: Medium | None = None) -> Iterator[Block]:
-        """The blocks for a medium in order, or all blocks."""
-        for section in self.sections:
-            if medium is None or section.only in (None, medium):
-                yield from section.blocks
+    @property
+    def blocks(self) -> list[Block]:
+        """Those of all sections."""
+        return [block for section in self.sections for block in section.blocks]
+
+    def sections_for(self, medium: Medium) -> list[Section]:
+        """The sections that a medium shows."""
+        return [section for section in self.sections if section.only in (None, medium)]

@@ -32,7 +32,7 @@ _MINUS = re.compile(r"(?<![\w)])-(?=\d)")
 
 def write_tables(report: Report, folder: Path) -> None:
     """Write each sheet as NAME.csv and each grid with a name as NAME.tex.  Raises OSError."""
-    for block in report.blocks():
+    for block in report.blocks:
         if isinstance(block, Sheet):
             write_atomically(folder / f"{block.name}.csv", as_csv(map(msgspec.to_builtins, block.rows)).encode())
         elif isinstance(block, Grid) and block.name:

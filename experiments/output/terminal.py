@@ -20,17 +20,24 @@ PROSE_CHARS = 24
 
 
 def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
-    """Print the text and the tables of a report; all columns if `wide`."""
-    for block in report.blocks("terminal"):
-        match block:
-            case Text(lines=lines, title=title) if title and lines:
-                print_lines([f"{title}:", *(f"  {line}" for line in lines)], file)
-            case Text(lines=lines):
-                print_lines(lines, file)
-            case Facts(pairs=pairs):
-                print_lines((f"{name}: {value}" for name, value in pairs), file)
-            case Grid():
+    """Print the text and the tables of a report, with an empty line in place of each heading; all columns if `wide`."""
+    has_begun = False
+    for section in report.sections_for("terminal"):
+        blocks = [block for block in section.blocks if isinstance(block, Facts | Grid) or (isinstance(block, Text) and block.lines)]
+        if blocks and section.title and has_begun:
+            print_lines([""], file)
+        for block in blocks:
+            if isinstance(block, Grid):
                 print_grid(block, file, wide=wide)
+            else:
+                print_lines(_lines(block), file)
+            has_begun = True
+
+
+def _lines(block: Text | Facts) -> Sequence[str]:
+    if isinstance(block, Facts):
+        return [f"{name}: {value}" for name, value in block.pairs]
+    return [f"{block.title}:", *(f"  {line}" for line in block.lines)] if block.title else block.lines
 
 
 def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -54,7 +53,6 @@ def evaluate_live(
         folder = create_run(
             root,
             evaluated,
-            command=["drlctl", *sys.argv[1:]],
             seeds=evaluated.evaluation.seeds,
             learned=learned,
             reference=against,

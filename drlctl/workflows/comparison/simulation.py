@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -101,9 +100,7 @@ def evaluate_simulated(
         [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_of_bundles(whole)], reference, REFERENCES
     )
     learned = LEARNED if bundles else None
-    folder = create_run(
-        root, evaluated, command=["drlctl", *sys.argv[1:]], seeds=whole.seeds, learned=learned, reference=against, name=name
-    )
+    folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name)
     save_profile(profile, folder.profile)
     simulator, results = simulate_parts(_divided(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)

@@ -78,10 +78,12 @@ def level_report(run: LevelsRun) -> Report:
         [
             Section("", [Text([run.info, *run.emulated], "soft")]),
             Section("", [verdict], only="page"),
-            Section("Measurements", [level_grid(run.levels), Sheet("levels", run.levels), Facts(LEGEND), plot]),
+            Section("Measurements", [level_grid(run.levels), Sheet("levels", run.levels)]),
+            Section("Levels and columns", [Facts(LEGEND)]),
             Section("Claims about higher levels", [Text([TOLERANCES], "soft"), *(_claim(claim.words, run.findings) for claim in CLAIMS)]),
             Section("", [verdict], only="terminal"),
             Section("Notes", [Text(run.notes, "list")]),
+            Section("", [plot]),
         ],
     )
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
 from drlctl.experiments.studies.replay.measures import MEASURES
 from drlctl.experiments.studies.replay.play import PlayedExperiment, PlayedRow
@@ -20,18 +18,18 @@ def replay_report(replay: Replay, played: Sequence[PlayedExperiment]) -> Report:
     sections = [Section("", [Text([replay.title])], only="terminal"), Section("", [Text([replay.paper], "soft")])]
     for number, each in enumerate(played, 1):
         name = f"experiment-{number}"
-        sections.append(Section("", [Text([each.name], "headline"), replace(grid(each), name=name), Sheet(name, each.rows)]))
+        sections.append(Section(each.name, [grid(each, name), Sheet(name, each.rows)]))
     sections.append(Section("Who is ahead", [Text([line for each in played for line in verdicts(each)], "list")]))
     sections.append(Section("", [Text(replay.assumptions, "note", "Assumptions")]))
     return Report(replay.title, sections)
 
 
-def grid(played: PlayedExperiment) -> Grid:
+def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
     """One line for each row, with two columns for a measure that the paper published: its figure, and the simulator's."""
     columns = [(name, published) for name in played.compare for published in (True, False) if not published or _is_published(played, name)]
     header = [MEASURES[name].title + (", published" if published else "") for name, published in columns]
     rows = [(row.name, *(_cell(row, *column) for column in columns), row.decision or "-") for row in played.rows]
-    return Grid(header=("", *header, "runs"), rows=tuple(rows), prose="runs")
+    return Grid(name=file_name, header=(played.name, *header, "runs"), rows=tuple(rows), prose="runs")
 
 
 def verdicts(played: PlayedExperiment) -> list[str]:

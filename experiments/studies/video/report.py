@@ -83,8 +83,8 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
 def row_of(report: StreamReport, reference: np.ndarray, target: float) -> StrategyRow:
     """The figures of a policy; `reference`, bool [N, rows, columns], is the golden report of the same frames."""
     accuracy = f1(reference, report.reports)
-    columns = {"latency_s": [each.latency_s for each in report.analyses], "failed": [each.occupied is None for each in report.analyses]}
-    results = one_episode(columns)
+    latency_s = [each.latency_s for each in report.analyses]
+    results = one_episode({"latency_s": latency_s, "failed": [each.occupied is None for each in report.analyses]})
     metrics: dict[str, Any] = {key: METRIC[key].compute(results) for key in ("failed", "latency_p50_s", "latency_p95_s")}
     return StrategyRow(
         name=report.name,

@@ -42,7 +42,7 @@ def test_sections_for_one_medium_and_empty_ones() -> None:
     ]
     report = Report("Title", sections)
     html = as_html(report, {})
-    assert printed(report) == "box:\n  a\nb: c\nfor the terminal\n"
+    assert printed(report) == "box:\n  a\nb: c\n\nfor the terminal\n"
     assert [word for word in ("Both", "Short", "Long", "Empty", "no box") if word in html] == ["Both", "Long"]
 
 

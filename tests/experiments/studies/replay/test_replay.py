@@ -68,7 +68,7 @@ def test_a_replay_computed_by_hand(tmp_path: Path) -> None:
     assert theirs.simulated == pytest.approx({"speed_up": 100 / 75, "accuracy": 0.9, "energy_joules": 3, "missed": 0}, rel=1e-3)
     assert greedy.simulated == pytest.approx({"speed_up": 2, "accuracy": 0.9, "energy_joules": 5, "missed": 0}, rel=1e-3)
     assert (rival.simulated, greedy.decision) == ({}, "edge 1-1, variant fp32")
-    assert grid(result).header == ("", "speed-up, published", "speed-up", "accuracy", "energy", "missed deadlines", "runs")
+    assert grid(result).header == (result.name, "speed-up, published", "speed-up", "accuracy", "energy", "missed deadlines", "runs")
     assert verdicts(result)[0].startswith("on wifi: greedy is 50% ahead of theirs: speed-up 2.00 against 1.33 (published: 1.30), accuracy")
 
 
