@@ -23,7 +23,7 @@ help:  ## show this
 	@echo
 	@echo "Options: PYTHON=python3.12 picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
 
-demo: $(STAMP)  ## the main job: build, measure, train, serve, play live against eight other policies, report
+demo: $(STAMP)  ## the main job: build, measure, train, compare in the simulator, check live, report
 	@echo "== drlctl demo $(ARGS)"
 	@$(BIN)/drlctl demo $(ARGS)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -20,9 +20,6 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
-
-if TYPE_CHECKING:
-    from drlctl.experiments.studies.policies.summary import Summary
 
 
 def command(
@@ -96,9 +93,12 @@ def command(
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
-    from drlctl.console.output import ProgressLine, note, print_json
+    from drlctl.console.output import ProgressLine, note, show
     from drlctl.envs.scenario import load_scenario
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
+    from drlctl.experiments.output.report import Report, Section
+    from drlctl.experiments.output.tables import write_tables
+    from drlctl.experiments.studies.policies.tables import scenarios_grid
     from drlctl.runtime.extras import require
     from drlctl.system.remote import find_nodes
     from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair, with_evaluation
@@ -147,24 +147,10 @@ def command(
             )
         show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
         summaries.append(summary)
-    if len(summaries) > 1:
-        _report_scenarios(summaries, shared, wide=wide, quiet=as_json)
-    if as_json:
-        print_json(summaries)
-
-
-def _report_scenarios(summaries: list[Summary], folder: Path | None, *, wide: bool, quiet: bool) -> None:
-    """Write the table of the differences in all scenarios into a folder, if there is one, and print it unless `quiet`."""
-    from drlctl.experiments.output.report import Report, Section
-    from drlctl.experiments.output.tables import write_tables
-    from drlctl.experiments.output.terminal import print_report
-    from drlctl.experiments.studies.policies.tables import scenarios_grid
-
-    report = Report("", [Section("", [scenarios_grid(summaries)])])
-    if folder is not None:
-        write_tables(report, folder)
-    if not quiet:
-        print_report(report, wide=wide)
+    report = Report("", [Section("", [scenarios_grid(summaries)] if len(summaries) > 1 else [])])
+    if shared is not None:
+        write_tables(report, shared)
+    show(summaries, report, wide=wide, as_json=as_json)
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:

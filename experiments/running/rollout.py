@@ -37,20 +37,14 @@ EvaluatedPolicy = Policy | RemotePolicy | WithTau
 
 
 @runtime_checkable
-class HostedSystem(Protocol):
+class HostedSystem(System, Protocol):
     """A system whose device can ask a controller over the network."""
 
     def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> Step:
         """Start an episode.  With `controller`, the device asks that endpoint and steps have no observation.  `tau`: see TrainingSystem."""
 
-    def execute(self, decision: Decision) -> Step:
-        """As `System.execute`."""
-
     def wait(self) -> Step:
         """Block until requests have ended.  A step without outcomes ends the episode."""
-
-    def close(self) -> None:
-        """As `System.close`."""
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):

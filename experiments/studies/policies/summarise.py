@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 
 import msgspec
 import numpy as np
@@ -31,16 +32,6 @@ MODELLED = (
     "simulated and predicted latencies: MODELLED from the profile",
 )
 METHOD = "95 % intervals over episodes by Student's t with Johnson's correction for skewed costs; differences are paired by (seed, request)"
-LATENCY_PARTS = (
-    "client",
-    "preprocess",
-    "decision",
-    *(f"{part} {tier}" for part in ("reuse", "load", "queue", "compute", "codec", "serialise") for tier in TIERS),
-    "transfer uplink",
-    "transfer wan",
-    "handover",
-    "postprocess",
-)
 
 
 def summarise(
@@ -95,22 +86,13 @@ def summarise(
     )
 
 
-def latency_parts(breakdown: Breakdown) -> tuple[float, ...]:
-    """The parts of a breakdown in the order of `LATENCY_PARTS`, seconds."""
-    return (
-        breakdown.client_s,
-        breakdown.preprocess_s,
-        breakdown.decision_s,
-        *breakdown.reuse_s,
-        *breakdown.load_s,
-        *breakdown.queue_s,
-        *breakdown.compute_s,
-        *breakdown.codec_s,
-        *breakdown.serialise_s,
-        *breakdown.transfer_s,
-        breakdown.handover_s,
-        breakdown.postprocess_s,
-    )
+def latency_parts(breakdown: Breakdown) -> dict[str, float]:
+    """The parts of a breakdown by name, like `client` and `queue edge`, seconds."""
+    parts = {name: getattr(breakdown, f"{name}_s") for name in ("client", "preprocess", "decision", "handover", "postprocess")}
+    for name in ("reuse", "load", "queue", "compute", "codec", "serialise", "transfer"):
+        places = ("uplink", "wan") if name == "transfer" else TIERS
+        parts |= {f"{name} {place}": seconds for place, seconds in zip(places, getattr(breakdown, f"{name}_s"), strict=True)}
+    return parts
 
 
 def _policy(arm: Results, reference: Results | None) -> PolicySummary:
@@ -146,7 +128,7 @@ def _with_details(policy: PolicySummary, arm: Results, records: Sequence[Record]
         statuses=dict(Counter(record.status for record in records).most_common()),
         decided_by=dict(Counter(record.decided_by for record in records).most_common()),
         cost_by_seed={str(seed): float(costs.mean()) for seed, costs in zip(arm.seeds, arm.by_episode("cost"), strict=True)},
-        latency_parts_s=dict(zip(LATENCY_PARTS, np.mean(parts, axis=0).tolist(), strict=True)) if parts else {},
+        latency_parts_s={name: fmean(each[name] for each in parts) for name in parts[0]} if parts else {},
         decisions=_decision_shares(records),
         host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
         episodes_repeated=len({record.seed for record in records if record.attempts > 1}),

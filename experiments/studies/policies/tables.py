@@ -44,16 +44,15 @@ def job_grid(summary: Summary) -> Grid | None:
     jobs = {name: policy.job for name, policy in summary.policies.items() if policy.job is not None}
     if not jobs:
         return None
-    costs = [summary.policies[name].cost_mean - summary.policies[name].cost_terms[TRAINING_TERM] for name in jobs]
+    policies = [summary.policies[name] for name in jobs]
     columns = {
         "policy": list(jobs),
-        "objective": [f"{job.objective_mean:.2f}" for job in jobs.values()],
-        "95 % interval": [f"{job.objective.low:+.2f} to {job.objective.high:+.2f}" if job.objective else "" for job in jobs.values()],
+        "objective": [f"{-policy.cost_mean * summary.requests_per_episode:.2f}" for policy in policies],
         "loss fall": [f"{job.loss_drop_mean:.3f}" for job in jobs.values()],
         "last loss": [f"{job.final_loss_mean:.3f}" for job in jobs.values()],
         "rounds": [f"{job.rounds_mean:.1f}" for job in jobs.values()],
         "local steps per round": [f"{job.steps_per_round:.1f}" for job in jobs.values()],
-        "cost of a request": [COST.write(cost) for cost in costs],
+        "cost of a request": [COST.write(policy.cost_mean - policy.cost_terms[TRAINING_TERM]) for policy in policies],
     }
     return _grid(columns, summary.learned)
 

@@ -13,7 +13,7 @@ from drlctl.experiments.output.report import Plot
 from drlctl.experiments.output.style import Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.policies.figures.agreement import BAND, predicted_latency, simulated_latency
+from drlctl.experiments.studies.policies.figures.agreement import BAND, against_measured
 from drlctl.experiments.studies.policies.figures.choices import choices, choices_by_rate
 from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy, savings
 from drlctl.experiments.studies.policies.figures.data import PlotData
@@ -124,14 +124,14 @@ def live_plots(data: PlotData) -> list[Plot]:
             " Early exits end lower on the diagonal.",
         ),
         plot(
-            predicted_latency,
+            partial(against_measured, kind="predicted"),
             "predicted",
             "Predicted latency",
             "A dot is an answered request. The cost model predicted its latency when the policy decided."
             f" The band holds predictions within {BAND - 1:.0%}. Requests that a daemon decided have no prediction.",
         ),
         plot(
-            simulated_latency,
+            partial(against_measured, kind="simulated"),
             "simulated",
             "Simulated latency",
             f"A dot is an answered request whose decision the simulator replayed. The band holds latencies within {BAND - 1:.0%}.",

@@ -20,7 +20,7 @@ class _Segment(NamedTuple):
     place: str
     activity: str
     parts: tuple[str, ...]
-    """Names in `LATENCY_PARTS`."""
+    """Keys of `PolicySummary.latency_parts_s`."""
 
 
 def _tier(tier: str, *others: str) -> list[_Segment]:

@@ -73,8 +73,7 @@ def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) ->
             (report,) = {record.job for record in episode}
             assert report is not None
             own = sum(cost for record in episode for term, cost in record.cost_terms.items() if term != TRAINING_TERM)
-            assert policy.job.objective_by_seed[str(seed)] == pytest.approx(WORTH * report.loss_drop - own)
-        assert policy.job.objective_mean == pytest.approx(-policy.cost_mean * NUM_REQUESTS)
+            assert -policy.cost_by_seed[str(seed)] * NUM_REQUESTS == pytest.approx(WORTH * report.loss_drop - own)
         assert TRAINING_TERM in policy.cost_terms
 
 
@@ -91,17 +90,14 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
 
 
 def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
-    """The best objective is first.  The difference in cost is that of the objectives, spread over the requests."""
-    summary, _ = results
-    own, fast = summary.policies[OWN], summary.policies[FAST]
-    assert own.job is not None
-    assert fast.job is not None
-    assert fast.difference is not None
-    assert fast.difference.absolute.mean * NUM_REQUESTS == pytest.approx(own.job.objective_mean - fast.job.objective_mean)
+    """The best objective is first.  It is minus the mean cost of an episode."""
+    summary, records = results
     grid = job_grid(summary)
     assert grid is not None
     assert set(grid.column(0)) == {OWN, FAST, ADAPTIVE}
     assert grid.column(1) == sorted(grid.column(1), key=float, reverse=True)
+    objective = -sum(record.cost for record in records if record.policy == FAST) / len(SEEDS)
+    assert grid.column(1)[grid.column(0).index(FAST)] == f"{objective:.2f}"
     text = io.StringIO()
     print_report(policies_report(summary, Objective()), text, wide=True)
     assert "local steps per round" in text.getvalue()

@@ -14,7 +14,7 @@ from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.policies.conclusions import conclude
-from drlctl.experiments.studies.policies.summarise import LATENCY_PARTS, latency_parts, summarise
+from drlctl.experiments.studies.policies.summarise import latency_parts, summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import encode_json, write_json
@@ -104,8 +104,8 @@ def test_the_breakdown_is_complete() -> None:
         client_s=1, preprocess_s=2, decision_s=4, queue_s=(8, 16, 32), compute_s=(64, 128, 256), serialise_s=(512, 1024, 2048),
         transfer_s=(4096, 8192), postprocess_s=16384, handover_s=32768,
     )  # fmt: skip
-    assert len(latency_parts(breakdown)) == len(LATENCY_PARTS)
-    assert sum(latency_parts(breakdown)) == breakdown.total_s() == 2**16 - 1
+    assert latency_parts(breakdown)["queue edge"] == 16
+    assert sum(latency_parts(breakdown).values()) == breakdown.total_s() == 2**16 - 1
 
 
 def test_a_win_is_paired_and_signed() -> None:
