@@ -21,10 +21,10 @@ from drlctl.runtime.messages import Ack, Decision, Failure, Leaving, Result, Ser
 from drlctl.runtime.messages.common import local_id, request_id_of
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
+from drlctl.runtime.node.service import Service
 from drlctl.runtime.protocol.events import Copied, Event, Inspected, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
-from drlctl.runtime.protocol.service import Service
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs.payload import Payload
 
