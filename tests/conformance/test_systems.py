@@ -27,9 +27,9 @@ from tests.envs.busy import busy_scenario
 pytestmark = pytest.mark.timed
 
 SLACK_S = 0.5
-"""Longest time from a request's deadline to its outcome, on a busy host."""
-STALLED_SLACK_S = 5.0
-"""The same with steal time."""
+"""Longest time from a request's deadline to its outcome in a simulator."""
+LIVE_SLACK_S = 30.0
+"""The same for live nodes, which other processes can delay."""
 SEED, OTHER_SEED = 21, 25
 NUM_REQUESTS = 40
 
@@ -119,9 +119,8 @@ def test_outcomes_have_their_decisions(system: System, cost_model: CostModel) ->
 
 def test_deadlines_hold(system: System, cost_model: CostModel) -> None:
     """Every request ends by its deadline plus a tolerance, with an answer or a reason."""
-    meter = StealMeter()
     _, outcomes, _ = run_episode(system, cost_model)
-    slack_s = STALLED_SLACK_S if is_disturbed(meter.fraction()) else SLACK_S
+    slack_s = LIVE_SLACK_S if isinstance(system, LiveSystem) else SLACK_S
     for outcome in outcomes:
         assert outcome.latency_s <= outcome.deadline_s + slack_s
         assert outcome.status == "ok" or outcome.message

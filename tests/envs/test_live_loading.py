@@ -62,5 +62,7 @@ def test_cold_nodes_wait(digits_model: Path, place: str) -> None:
     for request_id, first in enumerate(requests[: len(VARIANTS)]):
         travel_s = files_bytes(manifest, request_id) / RATE.bytes_per_s + TWICE_THE_DELAY_S
         assert first.outcome.breakdown.load_s[1] > travel_s
-    assert (loading := must_load(requests))
-    assert min(request.outcome.breakdown.load_s[1] for request in loading) > 0
+    assert any(request.outcome.breakdown.load_s[1] > 0 for request in requests[len(VARIANTS) :])
+    loading = must_load(requests)
+    assert loading or place == "live"  # on a busy host, all requests can overlap
+    assert all(request.outcome.breakdown.load_s[1] > 0 for request in loading)

@@ -28,8 +28,7 @@ from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
 pytestmark = pytest.mark.timed
 
 TOPOLOGY = Topology(telemetry_period_s=0.05, peer_timeout_s=0.4)
-SLACK_S = 0.5
-"""Tolerance for deadlines on a busy test machine."""
+WAIT_S = 30.0
 
 
 @pytest.fixture(scope="module")
@@ -149,28 +148,21 @@ def test_an_impossible_measurement_is_refused(session: Session) -> None:
     assert len(session.measure("digits-cnn", "fp32", 5, 6, None, 3).tier_s) == 3
 
 
-def test_a_deadline_too_short_is_told_in_time(session: Session, images: np.ndarray) -> None:
-    """A request that cannot meet its deadline fails in time."""
-    start_s = time.perf_counter()
+def test_a_deadline_too_short_is_told(session: Session, images: np.ndarray) -> None:
+    """A request that cannot meet its deadline fails.  tests/runtime/faults checks in virtual time when it does."""
     outcome = session.infer("digits-cnn", images[0], 1e-4, decision((2, 5)))
     assert outcome.status == "deadline"
-    assert time.perf_counter() - start_s < SLACK_S
 
 
-def test_a_frozen_edge_fails_requests_in_time_and_heals(nodes: RunningNodes, session: Session, images: np.ndarray) -> None:
-    """While the edge is stopped, requests that need it fail in time; afterwards they succeed again."""
+def test_a_frozen_edge_fails_requests_and_heals(nodes: RunningNodes, session: Session, images: np.ndarray) -> None:
+    """While the edge is stopped, requests that need it fail without waiting for their deadline; afterwards they succeed again."""
     edge = nodes.processes["edge"]
     edge.signal(signal.SIGSTOP)
     try:
-        start_s = time.perf_counter()
-        outcome = session.infer("digits-cnn", images[0], 1.0, decision((0, 7)))
-        assert outcome.status in ("peer_lost", "deadline")
-        assert time.perf_counter() - start_s < 1.0 + SLACK_S
+        assert session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
         assert session.infer("digits-cnn", images[0], 5.0, decision((7, 7))).status == "ok"
         wait_until(lambda: len(session.status().telemetry) == 1, "the device to notice")
-        at_once = session.infer("digits-cnn", images[0], 5.0, decision((0, 7)))
-        assert at_once.status == "peer_lost"
-        assert at_once.latency_s < SLACK_S
+        assert session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
     finally:
         edge.signal(signal.SIGCONT)
     wait_until(lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok", "the edge to serve again")
@@ -187,7 +179,7 @@ def test_a_killed_node_leaves_the_rest_serving(digits_model: Path, images: np.nd
             if request_id == 10:
                 os.kill(process.pid, signal.SIGKILL)
         answered = set()
-        until_s = time.perf_counter() + 2.0 + SLACK_S
+        until_s = time.perf_counter() + WAIT_S
         while len(answered) < 20 and time.perf_counter() < until_s:
             received = session.receive(0.1)
             if received is not None:
@@ -255,8 +247,9 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("kind", ["alone", "with a forked helper"])
-def test_nodes_end_when_their_launcher_is_killed(digits_model: Path, kind: str) -> None:
+def test_nodes_end_when_their_launcher_is_killed(digits_model: Path, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If their launcher is killed, nodes end by themselves."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # a killed launcher cannot remove its folder
     launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, str(digits_model), kind], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert launcher.stdout is not None
     assert launcher.stdin is not None

@@ -7,15 +7,26 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.models.learn.trained_network import examples_of
 from drlctl.runtime.models.privacy.reconstruction import AttackSpec
+from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.profiling.profile import load_profile, save_profile
+from drlctl.workflows.profiles import privacy
 from drlctl.workflows.profiles.privacy import NUM_SHOWN, attack_model
 from tests.envs.profiles import make_profile
 
 
-@pytest.mark.slow
-def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path) -> None:
+def with_few_test_pictures(spec: ModelSpec, limit: int) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """Like `examples_of`, with only as many pictures to attack as are shown."""
+    classes, splits = examples_of(spec, limit)
+    test = splits["test"]
+    return classes, splits | {"test": Examples(images=test.array[:NUM_SHOWN], labels=test.labels[:NUM_SHOWN])}
+
+
+def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The profile gets a reconstruction error for each cut and variant, and an image is written for each variant."""
+    monkeypatch.setattr(privacy, "examples_of", with_few_test_pictures)
     phases: list[str] = []
     hasty = AttackSpec(epochs=1, batch_size=16, max_pictures=32, width=2)
     attacked = attack_model(digits_model, lambda text, share: phases.append(text), hasty)
