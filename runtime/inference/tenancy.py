@@ -115,8 +115,6 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True):
     reason: RefusalReason
     message: str
     """Explanation for users."""
-    retry_after_s: float = 0.0
-    """Time after which the same job could pass, for reason `rate` only (infinite if never); else 0."""
 
     @property
     def status(self) -> Status:

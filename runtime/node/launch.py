@@ -193,11 +193,6 @@ class RunningNodes:
         return self.addresses["edge"]
 
     @property
-    def cloud_address(self) -> str:
-        """Address of the cloud, for edges."""
-        return self.addresses["cloud"]
-
-    @property
     def pids(self) -> dict[str, int]:
         """Process ids by node."""
         return {name: process.pid for name, process in self.processes.items()}

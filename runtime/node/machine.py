@@ -25,11 +25,9 @@ from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
-from drlctl.runtime.protocol.queue.load_queue import LoadQueue
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
-from drlctl.runtime.protocol.reports.status import StatusReporter
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
 from drlctl.runtime.training.common.ports import Ports
@@ -63,10 +61,13 @@ class NodeMachine:
         self.distribution = Distribution(models, manifests or {}, model_memory, peers, downstream)
         self.scheduler = Scheduler(identity, models, peers)
         self.measurements = Measurements(models, self.scheduler, downstream, identity, self.distribution.loading)
-        self.load_queue = LoadQueue(self.distribution.loading, identity, models, self.scheduler, self.measurements)
-        self.pipeline = Pipeline(identity, models, self.cache, self.load_queue, self.scheduler, self.measurements, peers, self.counters)
+        self.pipeline = Pipeline(
+            identity, models, self.cache, self.distribution.loading, self.scheduler, self.measurements, peers, self.counters
+        )
         self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown)
-        self.reporter = StatusReporter(identity, models, self.scheduler, self.distribution, peers, self.counters)
+        self.memory_bytes = 0
+        """Peak resident set size at the latest Tick."""
+        self._providers: dict[str, tuple[str, ...]] = {}
         self._episodes = EpisodeStarts(peers, downstream)
         self._notes = StateNotes()
 
@@ -84,7 +85,6 @@ class NodeMachine:
                 return self.pipeline.on_computed(event, event.at_s)
             case events.ComputedBatch():
                 self.scheduler.finished(event.at_s)
-                self.counters["overruns"] += event.overran
                 return [effect for row in event.rows for effect in self.pipeline.on_computed(row, event.at_s)]
             case events.MeasuredRun():
                 self.scheduler.finished(event.at_s)
@@ -108,7 +108,7 @@ class NodeMachine:
             case messages.Ping():
                 self.down.is_node(event.peer, event.at_s, message.beside)
                 load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
-                return [self.down.control(event.peer, self.reporter.pong(message.sequence, event.at_s, load), event.at_s)]
+                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load), event.at_s)]
             case messages.Leaving():
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
@@ -206,7 +206,8 @@ class NodeMachine:
         return due_s
 
     def _on_tick(self, tick: events.Tick) -> list[Effect]:
-        self.reporter.on_tick(tick)
+        self.memory_bytes = tick.memory_bytes or self.memory_bytes
+        self._providers = self._providers if tick.providers is None else tick.providers
         out: list[Effect] = [*self.distribution.tick(tick.at_s), *self.training.tick(tick.at_s)]
         for peer in self.peers.active:
             out += peer.connection.tick(tick.at_s)
@@ -219,7 +220,48 @@ class NodeMachine:
             out += self._notes.check(self.counters, self.distribution.loaded, tick.at_s)
         return out
 
-    # ------------------------------------------------------------ for the owner and the process
+    # ------------------------------------------------------------ reports
+
+    def telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
+        """The node's own telemetry, then that of the reachable nodes above."""
+        own = messages.NodeTelemetry(
+            tier=self.identity.tier,
+            backlog_s=self.scheduler.backlog_s(at_s),
+            num_waiting=self.scheduler.num_waiting,
+            memory_bytes=self.memory_bytes,
+            num_overruns=self.counters["overruns"],
+            tenants=self.scheduler.backlogs(),
+            loaded=self.distribution.loaded,
+            pace=self.scheduler.pace.least(at_s),
+            versions=self.models.versions,
+        )
+        return (own, *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
+
+    def pong(self, sequence: int, at_s: float, others_load: float = 0.0) -> messages.Pong:
+        """The answer to the ping with this number."""
+        links = self.peers.up.link_views(at_s) if self.peers.up is not None else ()
+        return messages.Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load)
+
+    def status(self, request_id: int, at_s: float) -> StatusReport:
+        """The node's status. `request_id`: that of the question."""
+        return StatusReport(
+            request_id=request_id,
+            name=self.identity.name,
+            tier=self.identity.tier,
+            pid=self.identity.pid,
+            host=self.identity.host,
+            processor=self.identity.processor,
+            emulated=self.identity.slowdown > 1 or any(peer.connection.link is not None for peer in self.peers.active),
+            telemetry=self.telemetry(at_s),
+            links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
+            neighbours=tuple(report for peer in self.peers.neighbours for report in peer.connection.telemetry(at_s)[:1]),
+            counters={**self.counters, **self.cache.counters(), **self.distribution.counters()},
+            models=self.models.names,
+            providers=self._providers,
+            stopping=self.is_stopping,
+        )
+
+    # ------------------------------------------------------------ episodes, the end, and errors
 
     def start_episode(self, client: Client, start: StartEpisode, at_s: float) -> tuple[list[Instruction], bool]:
         """Drop the client's requests, measurements and cached answers, and start its episode here and on the other nodes.
@@ -237,13 +279,8 @@ class NodeMachine:
         if is_reset:
             self.scheduler.reset()
             self.cache.forget()
-            out += self.load_queue.reset()
+            out += self.pipeline.unload()
         return [*out, *self._episodes.begin(client, start, at_s), *self._episodes.answer()], is_reset
-
-    def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status. `request_id`: that of the question."""
-        counters = {**self.counters, **self.cache.counters(), **self.distribution.counters()}
-        return self.reporter.status(request_id, at_s, counters, self.is_stopping)
 
     def may_stop(self, at_s: float) -> bool:
         """Whether, after a Stop, all accepted requests have ended, and no node below may still send one."""

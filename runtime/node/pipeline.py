@@ -15,15 +15,16 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.segments import Segment, segments_of
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status, local_id
 from drlctl.runtime.protocol.admission import refusal_if_late
-from drlctl.runtime.protocol.events import Computed, Inspected, Received, RunBatch, RunMeasure
+from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
 from drlctl.runtime.protocol.loading.downloads import Trouble
+from drlctl.runtime.protocol.loading.segments import Loading, Waiting
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer, Peers
-from drlctl.runtime.protocol.queue.load_queue import LoadQueue
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
@@ -42,7 +43,8 @@ class Pipeline:
     identity: Identity
     models: HostedModels
     cache: RequestCache
-    load_queue: LoadQueue
+    loading: Loading | None
+    """None if all models are in memory."""
     scheduler: Scheduler
     measurements: Measurements
     peers: Peers
@@ -88,18 +90,22 @@ class Pipeline:
         if start == stop and is_encoded(task.payload, decision, manifest):
             refusal = self.scheduler.count_passing(task, at_s)
             return self.refuse(task, refusal) if refusal is not None else self._pass_up(task, decision, stop, task.payload, at_s)
-        trouble = self.load_queue.enter(task, decision, at_s)
-        if trouble is not None:
-            return self.refuse(task, trouble)
-        return self._queue(task, decision, at_s) if task.state == "queued" else []
+        if self.loading is not None:
+            segments = segments_of(manifest, decision, self.identity.tier)
+            if not self.loading.ready(segments):
+                task.state = "loading"
+                task.wanted_at_s = at_s
+                trouble = self.loading.wait(task, segments, self.identity.max_waiting)
+                return self.refuse(task, trouble) if trouble is not None else []
+            task.segments = segments
+        return self._queue(task, decision, at_s)
 
     def load(self, at_s: float) -> list[Effect]:
         """Load segments for waiting tasks and measurements, and queue those whose segments are in memory."""
         out: list[Effect] = []
-        while self.load_queue.num_waiting:
-            instructions, ended = self.load_queue.step(self.tasks)
-            out += instructions
-            if not ended:
+        while self.loading is not None and self.loading.num_waiting:
+            out += self.loading.step(self._is_waiting, self._segments_in_use)
+            if not (ended := self.loading.take_ended()):
                 break
             for waiting, segments, trouble in ended:
                 if isinstance(waiting, RunMeasure):
@@ -113,6 +119,19 @@ class Pipeline:
                     waiting.loaded_at_s = waiting.ready_at_s = at_s
                     out += self._queue(waiting, waiting.decision, at_s)
         return out
+
+    def _is_waiting(self, waiting: Waiting) -> bool:
+        if isinstance(waiting, RunMeasure):
+            return waiting.request_id in self.measurements.waiting
+        return self.tasks.get(waiting.request_id) is waiting
+
+    def _segments_in_use(self) -> set[Segment]:
+        needed = {segment for task in self.tasks.values() for segment in task.segments}
+        return needed | self.measurements.segments | set(self.scheduler.running_segments)
+
+    def unload(self) -> list[Instruction]:
+        """Unload the segments that were not in memory at the start of the node and are not in use."""
+        return self.loading.reset(self._segments_in_use()) if self.loading is not None else []
 
     def _queue(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
         refusal = self.scheduler.offer(task, decision, at_s)

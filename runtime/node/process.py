@@ -239,7 +239,7 @@ class Node:
         if at_s >= self._next_memory_s:
             self._next_memory_s = at_s + 1.0
             if self._browser is not None:
-                self._browser.has_edge = len(self.machine.node.reporter.telemetry(at_s)) > 1
+                self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
             self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers()))
             self._publish(at_s)
         elif at_s >= self.machine.next_tick_at_s:

@@ -37,7 +37,7 @@ class ServerMachine:
     ) -> None:
         self.node = node
         self._handover = handover
-        self._service = Service(node.identity, node.models, node.cache, node.distribution, node.reporter, trusts)
+        self._service = Service(node, trusts)
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it. An error ends only that event."""
@@ -47,8 +47,8 @@ class ServerMachine:
             if expired := node.pipeline.expire(event.at_s):
                 out += self._act(expired, event.at_s)
             out += self._act(self._on_event(event), event.at_s)
-            if node.load_queue.num_waiting:
-                out += self._act(node.pipeline.load(event.at_s), event.at_s)
+            if loaded := node.pipeline.load(event.at_s):
+                out += self._act(loaded, event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
@@ -65,7 +65,7 @@ class ServerMachine:
                 case Leaving():
                     self._service.release(event.peer, event.at_s)
                 case _ if isinstance(message, ServiceQuery) and self.node.identity.tier == "edge":
-                    return [*self._service.on_query(event.peer, message, self.node.is_stopping, event.at_s)]
+                    return [*self._service.on_query(event.peer, message, event.at_s)]
         elif isinstance(event, Inspected):
             return self._on_inspected(event)
         elif isinstance(event, Copied):

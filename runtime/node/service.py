@@ -24,12 +24,9 @@ from drlctl.runtime.messages import (
     TakenOver,
     TakeOver,
 )
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
-from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.peers.edge_choice import ASK_S, MAX_UNANSWERED
-from drlctl.runtime.protocol.reports.status import StatusReporter
-from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.transport.codecs.payload import pack
 
 USED_S = (MAX_UNANSWERED + 1) * ASK_S
@@ -41,17 +38,9 @@ MAX_NAMED = 20
 class Service:
     """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address."""
 
-    def __init__(
-        self,
-        identity: Identity,
-        models: HostedModels,
-        cache: RequestCache,
-        distribution: Distribution,
-        reporter: StatusReporter,
-        trusts: Callable[[str], bool],
-    ) -> None:
-        self._identity, self._models, self._cache = identity, models, cache
-        self._distribution, self._reporter, self._trusts = distribution, reporter, trusts
+    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool]) -> None:
+        self._node = node
+        self._trusts = trusts
         self._devices: dict[bytes, tuple[str, float]] = {}
         """Peer -> name of a device that uses this edge, and when it said so last; the oldest first."""
         self._copy: TakenOver | None = None
@@ -59,16 +48,16 @@ class Service:
         self._loads: list[Segment] = []
         self.moved_to: str | None = None
 
-    def on_query(self, peer: bytes, query: ServiceQuery, is_stopping: bool, at_s: float) -> list[Instruction]:
+    def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:
         """Answer a device, an operator or another edge."""
         match query:
             case OfferQuery():
                 self.release(peer, at_s)
                 if query.used_by is not None:
                     self._devices[peer] = query.used_by, at_s
-                return [Send(target="down", peer=peer, message=self._offer(query.request_id, is_stopping, at_s))]
+                return [Send(target="down", peer=peer, message=self._offer(query.request_id, at_s))]
             case CacheQuery():
-                answers = self._cache.since(query.after, at_s)
+                answers = self._node.cache.since(query.after, at_s)
                 data, last = write_page(answers)
                 page = CachePage(request_id=query.request_id, last=last or query.after, has_more=next(answers, None) is not None)
                 return [Send(target="down", peer=peer, message=page, payload=pack([data]))]
@@ -87,15 +76,15 @@ class Service:
         while self._devices and at_s - next(iter(self._devices.values()))[1] >= USED_S:
             del self._devices[next(iter(self._devices))]
 
-    def _offer(self, request_id: int, is_stopping: bool, at_s: float) -> Offer:
-        name = self._identity.name[:MAX_NAME_CHARS] or "edge"
+    def _offer(self, request_id: int, at_s: float) -> Offer:
+        name = self._node.identity.name[:MAX_NAME_CHARS] or "edge"
         return Offer(
             request_id=request_id,
             name=name,
-            instance=self._identity.instance or name,
-            models=self._models.versions,
-            load=self._reporter.pong(0, at_s),
-            stopping=is_stopping,
+            instance=self._node.identity.instance or name,
+            models=self._node.models.versions,
+            load=self._node.pong(0, at_s),
+            stopping=self._node.is_stopping,
             moved_to=self.moved_to,
         )
 
@@ -114,7 +103,7 @@ class Service:
         if error:
             return [Send(target="down", peer=peer, message=TakenOver(request_id=query.request_id, phase="failed", error=error))]
         self._copy, self._loads = TakenOver(request_id=query.request_id, phase="copying", last=query.after or 0), []
-        job = CopyService(source=query.source, with_models=query.after is None, after=self._copy.last if self._cache.in_use else None)
+        job = CopyService(source=query.source, with_models=query.after is None, after=self._copy.last if self._node.cache.in_use else None)
         notes = [Note(text="a service is taken over", details={"from": query.source})] if job.with_models else []
         return [*notes, job, Send(target="down", peer=peer, message=self._copy)]
 
@@ -125,7 +114,7 @@ class Service:
             case ModelCopied():
                 return self._host(event, self._copy)
             case AnswersCopied():
-                num_stored = sum(self._cache.adopt(answer, event.at_s) for answer in event.answers)
+                num_stored = sum(self._node.cache.adopt(answer, event.at_s) for answer in event.answers)
                 self._copy = msgspec.structs.replace(self._copy, num_answers=self._copy.num_answers + num_stored, last=event.last)
             case CopyEnded():
                 self._copy = msgspec.structs.replace(self._copy, phase="failed" if event.error else "loading", error=event.error)
@@ -133,12 +122,12 @@ class Service:
 
     def _host(self, event: ModelCopied, copy: TakenOver) -> list[Instruction]:
         """Serve the model, and load as much as fits beside what is in memory: first the variants that the old edge has loaded."""
-        manifest, loading = event.manifest, self._distribution.loading
-        if manifest.model not in self._models.names:
-            self._models.add(manifest)
-            self._cache.add(manifest)
-            self._distribution.add(manifest, event.file)
-            self._identity.fixed_fractions[manifest.model] = event.fixed_fractions
+        manifest, loading = event.manifest, self._node.distribution.loading
+        if manifest.model not in self._node.models.names:
+            self._node.models.add(manifest)
+            self._node.cache.add(manifest)
+            self._node.distribution.add(manifest, event.file)
+            self._node.identity.fixed_fractions[manifest.model] = event.fixed_fractions
         out: list[Instruction] = []
         num_unloaded = copy.num_unloaded
         if loading is not None:
@@ -151,7 +140,7 @@ class Service:
 
     def _after_loading(self, copy: TakenOver) -> TakenOver:
         """An edge that has taken over a service wants devices again, also if its own service has moved before."""
-        loading = self._distribution.loading
+        loading = self._node.distribution.loading
         if loading is not None:
             if loading.is_loading(self._loads):
                 return copy

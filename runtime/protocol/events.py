@@ -60,7 +60,7 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     bad_input: bool = False
     """Whether the input caused the error."""
     overran: bool = False
-    """Whether the host took longer than the emulated tier would have."""
+    """Whether the host took longer than the emulated tier would have. Of a batch, only the first row says so."""
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
 
@@ -70,8 +70,6 @@ class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True):
 
     rows: tuple[Computed, ...]
     at_s: float
-    overran: bool = False
-    """As in Computed, for the whole batch. Rows that were computed one by one have their own."""
 
 
 class MeasuredRun(msgspec.Struct, frozen=True, kw_only=True):

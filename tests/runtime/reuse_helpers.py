@@ -7,13 +7,13 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.inference.cache.fingerprint import payload_fingerprint
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -108,7 +108,7 @@ def looked(inspect: Inspect, at_s: float) -> Inspected:
         started_at_s=at_s - LOOK_S,
         finished_at_s=at_s,
         at_s=at_s,
-        fingerprint=payload_fingerprint(inspect.payload, inspect.sketcher) if inspect.digest else None,
+        fingerprint=inspect_input(inspect).fingerprint,
         thumbnail=small,
         difficulty=TOLD if inspect.difficulty is not None else (),
     )

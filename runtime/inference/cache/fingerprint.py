@@ -18,7 +18,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.inference.image_features import block_means
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.payload import Payload, unpack
+from drlctl.runtime.transport.codecs.payload import Payload
 
 DIGEST_BYTES = 32
 SKETCH_BITS = 256
@@ -96,23 +96,12 @@ def _centred(tensor: np.ndarray) -> np.ndarray:
     return centred
 
 
-# ----------------------------------------------------------------
-# Fingerprints of payloads, from their encoded frames.
-#
-# Equal frames with equal headers decode to equal tensors, so hits need no decoding. The same tensors in two lossless codecs have
-# different digests, and do not hit each other's entries.
-
-
-def payload_fingerprint(payload: Payload, sketcher: Sketcher | None = None) -> Fingerprint:
-    """Digest of a payload, and the sketch of its decoded tensors if there is a sketcher.
-
-    Raises MalformedMessage if the payload cannot be decoded for the sketch, InvalidTensor if the shapes do not match the sketcher.
-    """
-    return Fingerprint(digest=payload_digest(payload), sketch=sketcher.sketch(unpack(payload).tensors) if sketcher else None)
-
-
 def payload_digest(payload: Payload) -> bytes:
-    """BLAKE2b-256 of codec, specifications, headers and frames with their lengths."""
+    """BLAKE2b-256 of codec, specifications, headers and frames with their lengths.
+
+    Equal frames with equal headers decode to equal tensors, so hits need no decoding. The same tensors in two lossless codecs have
+    different digests, and do not hit each other's entries.
+    """
     digest = hashlib.blake2b(msgspec.msgpack.encode((payload.codec, payload.specs, payload.headers)), digest_size=DIGEST_BYTES)
     for frame in payload.frames:
         digest.update(len(frame).to_bytes(8, "little"))

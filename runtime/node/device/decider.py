@@ -230,7 +230,7 @@ class Decider:
                 out += self.on_missed(request_id, "decision_timeouts")
         while self._feedback is not None and self._feedback.is_due(at_s):
             ended, observations = self._feedback.take(at_s)
-            now = self._node.reporter.status(0, at_s, {}, self._node.is_stopping)
+            now = self._node.status(0, at_s)
             report = DeviceReport(name=now.name, emulated=now.emulated, nodes=now.telemetry[:3], links=now.links[:2], ended=ended)
             if self.fallback is not None:
                 self.fallback.read(report, observations, at_s)

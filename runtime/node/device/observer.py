@@ -86,7 +86,7 @@ class Observer:
 
     def _node_views(self, task: Task, at_s: float) -> tuple[NodeView, NodeView, NodeView]:
         own = [sum(tiers) for tiers in zip(*(request.computes_on for request in self._requests.values()), strict=True)] or [0, 0, 0]
-        known = {node.tier: node for node in self._node.reporter.telemetry(at_s)}
+        known = {node.tier: node for node in self._node.telemetry(at_s)}
         for tier in self._avoided(task, at_s):
             known.pop(tier, None)
         device, edge, cloud = (_node_view(known[tier], own[index]) if tier in known else UNKNOWN_NODE for index, tier in enumerate(TIERS))

@@ -1,7 +1,9 @@
-"""The outcomes of a device's requests: the answer, the parts of the latency, and the energy."""
+"""The outcomes of a device's requests: the answer, the parts of the latency, the energy, and their totals."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -9,9 +11,20 @@ from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import best_class, is_answer
-from drlctl.runtime.messages import Breakdown, Outcome, Span, Status, Submit, request_id_of
+from drlctl.runtime.messages import (
+    LATENCY_BOUNDS_S,
+    TIERS,
+    Breakdown,
+    DecidedBy,
+    DecisionCount,
+    LatencyCounts,
+    Outcome,
+    Span,
+    Status,
+    Submit,
+    request_id_of,
+)
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.device.totals import EndedRequests
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer
@@ -19,6 +32,11 @@ from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 NO_SPAN = Span()
 ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
+_Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
+"""Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
+MAX_KINDS = 300
+"""Clients may choose decisions, so without a limit they could fill memory, messages and the monitoring system. Further kinds count as
+requests of the variant `other`, without a place."""
 
 
 def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
@@ -90,7 +108,7 @@ class Outcomes:
             link_bytes=(task.sent_bytes, edge.sent_bytes),
             down_bytes=(task.returned_bytes, edge.returned_bytes),
             leakage=1.0 if task.sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
-            memory_bytes=(node.reporter.memory_bytes, memory.get("edge", 0), memory.get("cloud", 0)),
+            memory_bytes=(node.memory_bytes, memory.get("edge", 0), memory.get("cloud", 0)),
             reused=task.reused,
             reused_at=task.reused_at,
             tenant=task.tenant,
@@ -158,3 +176,42 @@ def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
         marks[name] = end_s - previous_s
         previous_s = end_s
     return marks
+
+
+class EndedRequests:
+    """Totals of the ended requests: by decision, and by latency."""
+
+    def __init__(self) -> None:
+        self._kinds: Counter[_Kind] = Counter()
+        self._latencies = [0] * (len(LATENCY_BOUNDS_S) + 1)
+        self._total_s = 0.0
+
+    def add(self, request: DeviceRequest, status: Status, latency_s: float) -> None:
+        """Count a request that has ended."""
+        if (decision := request.task.decision) is not None:
+            kind = (decision.model, decision.variant, decision.exit, request.computes_on, request.decided_by, status)
+            if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
+                kind = (decision.model, "other", 0, (False, False, False), request.decided_by, status)
+            self._kinds[kind] += 1
+        if status == "ok":
+            self._latencies[bisect_left(LATENCY_BOUNDS_S, latency_s)] += 1
+            self._total_s += latency_s
+
+    def decisions(self) -> tuple[DecisionCount, ...]:
+        """As in StatusReport."""
+        return tuple(
+            DecisionCount(
+                model=model,
+                variant=variant,
+                exit=exit,
+                place="+".join(tier for tier, computes in zip(TIERS, computes_on, strict=True) if computes),
+                decided_by=decided_by,
+                status=status,
+                num_requests=number,
+            )
+            for (model, variant, exit, computes_on, decided_by, status), number in self._kinds.items()
+        )
+
+    def latencies(self) -> LatencyCounts:
+        """As in StatusReport."""
+        return LatencyCounts(numbers=tuple(self._latencies), total_s=self._total_s)

@@ -26,7 +26,7 @@ from drlctl.runtime.messages import client_of
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
 from drlctl.runtime.protocol.queue.measurements import MEASURING_S
-from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked, pack, unpack
+from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import spec_of
 
 WARM_UP_RUNS = 3
@@ -99,78 +99,74 @@ class ComputeWorker(JobThread[Job, Done]):
         """Decode, compute and encode on the caller's thread. On emulated tiers this takes the tier's time."""
         started_at_s = time.perf_counter()
         try:
-            unpacked = unpack(job.payload)
-            tensors, decoding = self._read(job, unpacked.tensors)
-            answer = run_segment(self._engines[job.model], job.variant, job.start, job.stop, job.exit, job.early, tensors)
-            payload = pack(answer.tensors, IDENTITY if answer.exit is not None else job.codec)
-        except (InvalidInput, MalformedMessage) as exc:
-            return _failed(job, started_at_s, str(exc), bad_input=True)
-        except DrlctlError as exc:
-            return _failed(job, started_at_s, str(exc))
+            return self._compute((job,), 0.0)[0]
         except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this request only, not the node
-            return _failed(job, started_at_s, f"{type(exc).__name__}: {exc}")
-        codec_s, overran = _codec_s(job, unpacked, payload) + decoding.took_s, False
-        self._runs.add(_segment(job), time.perf_counter() - started_at_s)
-        if job.slowdown > 1:
-            least_codec_s = self._least_codec_s(job, answer.tensors, payload, codec_s - decoding.took_s) + decoding.reference_s
-            codec_s = max(codec_s, job.slowdown * least_codec_s)
-            overran = not self._pace(started_at_s + job.slowdown * (answer.reference_s + least_codec_s))
-        finished_at_s = time.perf_counter()
-        return Computed(
-            request_id=job.request_id,
-            payload=payload,
-            exit=answer.exit,
-            started_at_s=started_at_s,
-            finished_at_s=finished_at_s,
-            at_s=finished_at_s,
-            codec_s=min(codec_s, finished_at_s - started_at_s),
-            overran=overran,
-            batch=int(job.start < job.stop),
-        )
+            at_s = time.perf_counter()
+            return Computed(
+                request_id=job.request_id,
+                payload=NO_PAYLOAD,
+                exit=None,
+                started_at_s=started_at_s,
+                finished_at_s=at_s,
+                at_s=at_s,
+                error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}",
+                bad_input=isinstance(exc, InvalidInput | MalformedMessage),
+            )
 
     def compute_batch(self, job: RunBatch) -> ComputedBatch:
         """`compute` for all rows as a batch. If that fails, rows are computed one by one, so that only invalid ones fail."""
-        first, started_at_s = job.rows[0], time.perf_counter()
         try:
-            unpacked = [unpack(row.payload) for row in job.rows]
-            read = [self._read(row, one.tensors) for row, one in zip(job.rows, unpacked, strict=True)]
-            inputs = [tensors for tensors, _ in read]
-            outputs = self._engines[first.model].run_batch(first.variant, first.start, first.stop, first.exit, inputs)
-            payloads = [
-                pack(tensors, IDENTITY if row.exit is not None else row.codec) for row, tensors in zip(job.rows, outputs, strict=True)
-            ]
+            rows = self._compute(job.rows, job.fixed_fraction)
         except Exception:  # noqa: BLE001  # computing the rows one by one shows which of them fail
-            return self._one_by_one(job)
-        codec_s = [_codec_s(row, one, payload) for row, one, payload in zip(job.rows, unpacked, payloads, strict=True)]
-        total_codec_s, overran = sum(codec_s) + sum(decoding.took_s for _, decoding in read), False  # each row waits for those of all
-        self._runs.add(_segment(first, len(job.rows)), time.perf_counter() - started_at_s)
+            rows = [self.compute(row) for row in job.rows]
+        return ComputedBatch(rows=tuple(rows), at_s=rows[-1].at_s)
+
+    def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
+        """Each row waits for the decoding and encoding of all."""
+        first = rows[0]
+        started_at_s = time.perf_counter()
+        unpacked = [unpack(row.payload) for row in rows]
+        inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
+        outputs, exit, reference_s = self._run(first, inputs, fixed_fraction)
+        payloads = [pack(tensors, IDENTITY if exit is not None else row.codec) for row, tensors in zip(rows, outputs, strict=True)]
+        codecs_s = list(map(_codec_s, rows, unpacked, payloads))
+        codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
+        self._runs.add(_segment(first, len(rows)), time.perf_counter() - started_at_s)
+        overran = False
         if first.slowdown > 1:
-            rows = zip(job.rows, outputs, payloads, codec_s, strict=True)
-            least_codec_s = sum(self._least_codec_s(row, tensors, payload, took_s) for row, tensors, payload, took_s in rows)
-            least_codec_s += sum(decoding.reference_s for _, decoding in read)
-            total_codec_s = max(total_codec_s, first.slowdown * least_codec_s)
-            alone_s = self._engines[first.model].manifest.reference_s(first.variant, first.start, first.stop, first.exit)
-            reference_s = affine_batch_s(alone_s, job.fixed_fraction, len(job.rows))
-            overran = not self._pace(started_at_s + first.slowdown * (reference_s + least_codec_s))
+            least_s = sum(map(self._least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
+            codec_s = max(codec_s, first.slowdown * least_s)
+            overran = not self._pace(started_at_s + first.slowdown * (reference_s + least_s))
         finished_at_s = time.perf_counter()
-        computed = tuple(
+        return [
             Computed(
                 request_id=row.request_id,
                 payload=payload,
-                exit=row.exit,
+                exit=exit,
                 started_at_s=started_at_s,
                 finished_at_s=finished_at_s,
                 at_s=finished_at_s,
-                codec_s=min(total_codec_s, finished_at_s - started_at_s),
-                batch=len(job.rows),
+                codec_s=min(codec_s, finished_at_s - started_at_s),
+                overran=overran and row is first,
+                batch=len(rows) if row.start < row.stop else 0,
             )
-            for row, payload in zip(job.rows, payloads, strict=True)
-        )
-        return ComputedBatch(rows=computed, at_s=finished_at_s, overran=overran)
+            for row, payload in zip(rows, payloads, strict=True)
+        ]
 
-    def _one_by_one(self, job: RunBatch) -> ComputedBatch:
-        rows = tuple(self.compute(row) for row in job.rows)
-        return ComputedBatch(rows=rows, at_s=rows[-1].at_s)  # each row has its own `overran`
+    def _run(
+        self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float
+    ) -> tuple[list[list[np.ndarray]], int | None, float]:
+        """The outputs for each input of the job's segment, the exit that gave them, and the reference seconds of all."""
+        engine = self._engines[job.model]
+        segment = (job.variant, job.start, job.stop, job.exit)
+        if len(inputs) > 1:
+            return (
+                engine.run_batch(*segment, inputs),
+                job.exit,
+                affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs)),
+            )
+        answer = run_segment(engine, *segment, job.early, inputs[0])
+        return [answer.tensors], answer.exit, answer.reference_s
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], _Decoding]:
         """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
@@ -277,7 +273,7 @@ class DelayLine:
             self._wake()
 
 
-def _segment(job: Run, num_rows: int = 1) -> tuple[object, ...]:
+def _segment(job: Run, num_rows: int) -> tuple[object, ...]:
     return job.model, job.variant, job.start, job.stop, job.exit, job.codec, num_rows
 
 
@@ -285,17 +281,3 @@ def _codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:
     """Host time of the codecs. Reading and writing plain tensors is overhead of the runtime, which emulated tiers do not multiply."""
     decode_s = unpacked.decode_s if job.payload.codec != IDENTITY else 0.0
     return decode_s + (payload.encode_s if payload.codec != IDENTITY else 0.0)
-
-
-def _failed(job: Run, started_at_s: float, error: str, *, bad_input: bool = False) -> Computed:
-    at_s = time.perf_counter()
-    return Computed(
-        request_id=job.request_id,
-        payload=Payload(),
-        exit=None,
-        started_at_s=started_at_s,
-        finished_at_s=at_s,
-        at_s=at_s,
-        error=error,
-        bad_input=bad_input,
-    )

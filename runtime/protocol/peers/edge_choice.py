@@ -90,8 +90,6 @@ class EdgeChoice:
                 return self._ask(edge, event.at_s)
             case ConnectionChanged(change="closed"):
                 edge.is_open = edge.answers = False
-        if edge.is_leaving and edge is self._current:
-            edge.connection.on_leaving()
         return []
 
     def _on_offer(self, edge: Peer, offer: Offer, at_s: float) -> None:
@@ -99,6 +97,8 @@ class EdgeChoice:
         edge.offer = offer
         edge.answers = True
         edge.is_leaving = offer.stopping
+        if offer.stopping and edge is self._current:
+            edge.connection.on_leaving()
         edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
         if edge.successor != successor:
             self._update_at_s = at_s

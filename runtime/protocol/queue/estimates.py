@@ -1,10 +1,8 @@
-"""Estimates of message sizes, and of the time that a request needs above a node."""
+"""Estimates of message sizes: known in advance without compression, else from earlier messages."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
-from drlctl.runtime.messages import TIERS, Decision, Tier
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
@@ -42,26 +40,3 @@ class PayloadSizes:
             key = (decision.model, decision.variant, cut, decision.codec)
             if sent_bytes and key in self._known:
                 self._known[key] += SMOOTHING * (sent_bytes - self._known[key])
-
-
-class TimeAbove:
-    """The least time that a request needs above a node, apart from waiting and sending: computations and link delays.
-
-    `slowdowns` are those of the tiers above, nearest first.
-    """
-
-    def __init__(self, models: HostedModels, tier: Tier, slowdowns: Sequence[float]) -> None:
-        self._models = models
-        self._above = list(zip(TIERS[TIERS.index(tier) + 1 :], slowdowns, strict=False))
-
-    def computing_s(self, decision: Decision, paces: Mapping[Tier, float]) -> list[float]:
-        """Expected seconds of the computations on each tier above. `paces`: as those tiers report them; 0 for unknown ones."""
-        manifest = self._models.of(decision)
-        return [slowdown * paces.get(tier, 0.0) * manifest.expected_s(decision, tier) for tier, slowdown in self._above]
-
-    def delays_s(self, decision: Decision, delays_s: Sequence[float]) -> float:
-        """Seconds on the links that the request uses, in both directions. `delays_s`: their one-way delays, nearest first."""
-        manifest = self._models.of(decision)
-        end = manifest.end(decision)
-        used = (delay_s for (tier, _), delay_s in zip(self._above, delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end)
-        return 2 * sum(used)

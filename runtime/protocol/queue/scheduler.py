@@ -10,12 +10,12 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchKey, affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import Decision, TenantBacklog
+from drlctl.runtime.messages import TIERS, Decision, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.queue.estimates import PayloadSizes, TimeAbove
+from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.task import Task
 
@@ -31,7 +31,9 @@ class Scheduler:
         """Segments that the worker is using, on nodes that load and unload models."""
         self.running_measurement: int | None = None
         """Id of the measurement that runs; None if none does."""
-        self._sizes, self._above = PayloadSizes(models), TimeAbove(models, identity.tier, identity.slowdowns_above)
+        self._sizes = PayloadSizes(models)
+        self._above = list(zip(TIERS[TIERS.index(identity.tier) + 1 :], identity.slowdowns_above, strict=False))
+        """The tiers above with their slowdowns, nearest first."""
 
     # ------------------------------------------------------------ offering
 
@@ -161,14 +163,18 @@ class Scheduler:
         return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
 
     def computing_above_s(self, decision: Decision) -> list[float]:
-        """Expected seconds of the request's computations on each tier above, nearest first."""
-        return self._above.computing_s(decision, self._peers.up.paces) if self._peers.up is not None else []
+        """Expected seconds of the request's computations on each tier above, nearest first; 0 on a tier that has not reported its pace."""
+        manifest = self._models.of(decision)
+        paces = self._peers.up.paces if self._peers.up is not None else {}
+        return [slowdown * paces.get(tier, 0.0) * manifest.expected_s(decision, tier) for tier, slowdown in self._above]
 
     def time_above_s(self, decision: Decision) -> float:
-        """Least seconds from the end of sending the request up until its answer is back."""
-        if self._peers.up is None:
-            return 0.0
-        return sum(self.computing_above_s(decision)) + self._above.delays_s(decision, self._peers.up.delays_s)
+        """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
+        manifest = self._models.of(decision)
+        end = manifest.end(decision)
+        links = zip(self._above, self._peers.up.delays_s if self._peers.up is not None else (), strict=False)
+        delay_s = sum(delay_s for (tier, _), delay_s in links if manifest.stage_range(decision, tier)[0] < end)
+        return sum(self.computing_above_s(decision)) + 2 * delay_s
 
     def _remainder_s(self, request_id: int, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""

@@ -14,7 +14,7 @@ from itertools import count
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchKey, BatchSeconds
-from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, RefusalReason, TenancyConfig
+from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog, client_of
 from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
 from drlctl.runtime.protocol.events import Run, RunMeasure
@@ -96,7 +96,7 @@ class TenantQueue:
             return None  # a tenant of a node above
         retry_after_s = quota.wait_s(0.0, at_s)
         if retry_after_s > 0:
-            return _refuse("rate", _over_quota(tenant, retry_after_s), retry_after_s)
+            return _over_quota(tenant, retry_after_s)
         quota.take(0.0, at_s)
         return None
 
@@ -183,18 +183,18 @@ class TenantQueue:
 
     def _no_room(self, tenant: str) -> Refusal | None:
         if tenant not in self._tenants:
-            return _refuse("unknown_tenant", f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
+            return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
         lane = self._fair.lanes[tenant]
         if self._fair.num_waiting >= self._max_waiting:
-            return _refuse("queue_full", f"the queue is full with {self._max_waiting} jobs")
+            return Refusal(reason="queue_full", message=f"the queue is full with {self._max_waiting} jobs")
         if len(lane.jobs) >= lane.max_waiting:
-            return _refuse("tenant_full", f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
+            return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 
     def _over_quota_or_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
-            return _refuse("rate", _over_quota(tenant, retry_after_s), retry_after_s)
+            return _over_quota(tenant, retry_after_s)
         return self._late(tenant, expected_s, due_at_s, at_s) if self._admission else None
 
     def _late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
@@ -232,11 +232,7 @@ class TenantQueue:
         return max(0.0, self._pace.expected(at_s) * expected_s - (at_s - started_at_s))
 
 
-def _over_quota(tenant: str, retry_after_s: float) -> str:
+def _over_quota(tenant: str, retry_after_s: float) -> Refusal:
     if retry_after_s == math.inf:
-        return f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run"
-    return f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s"
-
-
-def _refuse(reason: RefusalReason, message: str, retry_after_s: float = 0.0) -> Refusal:
-    return Refusal(reason=reason, message=message, retry_after_s=retry_after_s)
+        return Refusal(reason="rate", message=f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run")
+    return Refusal(reason="rate", message=f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s")

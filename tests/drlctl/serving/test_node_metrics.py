@@ -15,8 +15,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport, Submit
 from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.device.totals import MAX_KINDS, EndedRequests
 from drlctl.runtime.protocol.task import Task
 from drlctl.serving.node import LIVE_S, NodeHealth
 from drlctl.serving.node_metrics import EVENTS, NODE_METRICS, RESULTS

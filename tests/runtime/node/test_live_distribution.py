@@ -103,7 +103,7 @@ def test_a_node_may_fetch_and_load_everything_before_it_serves(
 ) -> None:
     """With `preload`, the first request does not wait."""
     (logits,) = engine.run("int8", 0, 7, 2, [images[0]])
-    with edge_below(nodes.cloud_address, tmp_path, preload=True) as (_, session):
+    with edge_below(nodes.addresses["cloud"], tmp_path, preload=True) as (_, session):
         answer, tensors = ask(session, 1, images[0], whole("int8"))
         assert isinstance(answer, Result)
         np.testing.assert_array_equal(tensors[0], logits)
@@ -117,7 +117,7 @@ def test_a_corrupted_store_file_is_found_out_and_fetched_again(
     (logits,) = engine.run("fp32", 0, 7, 2, [images[0]])
     fetched = []
     for round in range(3):
-        with edge_below(nodes.cloud_address, tmp_path) as (_, session):
+        with edge_below(nodes.addresses["cloud"], tmp_path) as (_, session):
             answer, tensors = ask(session, 1, images[0], whole("fp32"))
             assert isinstance(answer, Result)
             np.testing.assert_array_equal(tensors[0], logits)
@@ -134,7 +134,7 @@ def test_variants_that_evict_each_other_still_answer_right(nodes: RunningNodes, 
     segments = [segments_of(engine.manifest, whole(variant), "edge") for variant in ("fp32", "int8")]
     budget = max(ModelMemory([engine.manifest], None).needed_bytes(one) for one in segments)
     topology = Topology(telemetry_period_s=0.05, peer_timeout_s=0.5, edge=TierConfig(model_memory_bytes=budget))
-    with edge_below(nodes.cloud_address, tmp_path, topology) as (_, session):
+    with edge_below(nodes.addresses["cloud"], tmp_path, topology) as (_, session):
         for request_id in range(6):
             variant = ("fp32", "int8")[request_id % 2]
             (logits,) = engine.run(variant, 0, 7, 2, [images[request_id]])

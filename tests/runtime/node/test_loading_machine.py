@@ -112,7 +112,7 @@ def test_work_waits_for_its_piece_and_says_how_long() -> None:
     assert (span.load_s, span.queue_s, span.compute_s, span.dwell_s) == pytest.approx((0.4, 0.1, 0.2, 0.7))
     out = give(edge, 2, 2.0)
     assert (loads(out), [run.request_id for run in runs(out)]) == ([], [2])
-    assert edge.node.reporter.telemetry(2.0)[0].loaded == ("tiny/fp32",)
+    assert edge.node.telemetry(2.0)[0].loaded == ("tiny/fp32",)
 
 
 def test_what_is_in_memory_does_not_wait_for_what_is_not() -> None:
@@ -264,7 +264,7 @@ def test_variants_evict_each_other_but_never_what_is_in_use() -> None:
     assert (unloads(out), loads(out)) == ([segment(1, 3, 1)], [segment(1, 3, 1, "int8")])
     assert len(runs(edge.handle(loaded(segment(1, 3, 1, "int8"), 1.4)))) == 1
     edge.handle(computed(2, 1.4, 1.5, [LOGITS]))
-    assert (loads(give(edge, 3, 1.6)), edge.node.reporter.telemetry(1.6)[0].loaded) == ([segment(1, 3, 1)], ())
+    assert (loads(give(edge, 3, 1.6)), edge.node.telemetry(1.6)[0].loaded) == ([segment(1, 3, 1)], ())
 
 
 def test_a_running_segment_is_in_use() -> None:
@@ -303,7 +303,7 @@ def test_an_episode_begins_with_nothing_loaded_but_what_runs() -> None:
     edge.handle(computed(0, 1.1, 1.2, [LOGITS]))
     give(edge, 2, 1.3, cuts=(0, 3))
     assert unloads(edge.handle(start_episode(1, 1.4))) == [segment(1, 3, 1)]
-    assert edge.node.reporter.telemetry(1.4)[0].loaded == ("tiny/int8",)
+    assert edge.node.telemetry(1.4)[0].loaded == ("tiny/int8",)
     assert unloads(edge.handle(start_episode(1, 1.5))) == []
     edge.handle(loaded(segment(0, 3, 1), 1.6))
     edge.handle(computed(1, 1.2, 1.7, [LOGITS]))

@@ -140,7 +140,7 @@ def test_backlog_counts_waiting_work_and_the_rest_of_the_running() -> None:
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 3), 0))
     edge.handle(work(2, 1.0, (0, 3), 0))
-    own = edge.node.reporter.telemetry(1.01)[0]
+    own = edge.node.telemetry(1.01)[0]
     assert own.backlog_s == pytest.approx(0.052)
     assert own.num_waiting == 1
 
@@ -301,7 +301,7 @@ def test_a_long_measurement_makes_way_for_requests() -> None:
     """Its worker returns after a while, and the rest is queued behind the requests that arrived meanwhile."""
     edge = make_node()
     edge.handle(received(Measure(request_id=1, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=3000), at_s=1.0))
-    assert edge.node.reporter.telemetry(1.0)[0].backlog_s < 0.1
+    assert edge.node.telemetry(1.0)[0].backlog_s < 0.1
     edge.handle(work(2, 1.0, cuts=(0, 3), stage=0))
     (run,) = edge.handle(MeasuredRun(request_id=1, tier_s=(0.1,) * 1000, host_s=(0.2,) * 1000, at_s=1.1))
     assert isinstance(run, Run)
@@ -344,10 +344,10 @@ def test_only_upstream_nodes_can_answer(message: Message) -> None:
     edge = make_node()
     edge.handle(start_episode(2, 0.9))
     edge.handle(work(1, 1.0, (0, 0), 0))
-    known = edge.node.reporter.telemetry(1.1)
+    known = edge.node.telemetry(1.1)
     tensors = [LOGITS] if isinstance(message, Result) else []
     assert edge.handle(received(message, tensors, at_s=1.1, peer=b"stranger")) == []
-    assert edge.node.reporter.telemetry(1.1) == known
+    assert edge.node.telemetry(1.1) == known
     assert edge.node.counters["unexpected"] == 1
     answer = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
     assert isinstance(only(sent(answer, "down"), Result), Result)

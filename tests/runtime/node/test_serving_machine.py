@@ -9,7 +9,7 @@ import pytest
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, segment_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Decision, Failure, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
+from drlctl.runtime.messages import Decision, Failure, LinkView, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch
@@ -17,7 +17,8 @@ from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import expected_wait_s
-from drlctl.runtime.protocol.queue.estimates import TimeAbove
+from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, device_of, features, image, received, runs, sent, server_of, tick
 
@@ -132,7 +133,7 @@ def test_one_tenant_takes_all() -> None:
     """By default, requests with any tenant name are served, and there are no reports by tenant."""
     edge = make_edge(batching=BatchingConfig())
     assert len(runs(edge.handle(work(1, tenant="anybody")))) == 1
-    assert edge.node.reporter.telemetry(1.0)[0].tenants == ()
+    assert edge.node.telemetry(1.0)[0].tenants == ()
 
 
 def test_work_goes_up_with_its_tenant() -> None:
@@ -153,7 +154,7 @@ def test_tenants_are_refused_and_reported_by_name() -> None:
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(3, tenant="b")))] == [(3, "overload")]
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(4, tenant="c")))] == [(4, "bad_input")]
     assert (edge.node.counters["refused_tenant_full"], edge.node.counters["refused_unknown_tenant"]) == (1, 1)
-    lanes = edge.node.reporter.telemetry(1.0)[0].tenants
+    lanes = edge.node.telemetry(1.0)[0].tenants
     assert [(lane.tenant, lane.num_waiting) for lane in lanes] == [("a", 0), ("b", 1)]
     assert [lane.backlog_s for lane in lanes] == pytest.approx([0.0, 0.031])
 
@@ -169,13 +170,17 @@ def test_admission_includes_upstream_time() -> None:
 
 def test_the_least_time_above_by_hand() -> None:
     """The least time upstream consists of link delays in both directions and computing."""
-    above = TimeAbove(HostedModels([make.tiny_manifest()]), "device", (1.0, 2.0))
-    paces = {"edge": 1.5, "cloud": 1.0}
-    assert above.computing_s(decision((1, 2)), paces) == pytest.approx([1.5 * 0.01, 2 * 0.011])
-    assert above.computing_s(decision((1, 2)), {}) == [0.0, 0.0]
-    assert above.delays_s(decision((1, 2)), (0.005, 0.02)) == pytest.approx(0.05)
-    assert above.delays_s(decision((0, 3)), (0.005, 0.02)) == pytest.approx(0.01)
-    assert above.delays_s(decision((3, 3)), (0.005, 0.02)) == 0.0
+    up = Connection(None, period_s=0.1, timeout_s=1.0)
+    identity = msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0))
+    scheduler = Scheduler(identity, HostedModels([make.tiny_manifest()]), Peers(up))
+    assert scheduler.computing_above_s(decision((1, 2))) == [0.0, 0.0]
+    nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
+    wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
+    up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
+    assert scheduler.computing_above_s(decision((1, 2))) == pytest.approx([1.5 * 0.01, 2 * 0.011])
+    assert scheduler.time_above_s(decision((1, 2))) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
+    assert scheduler.time_above_s(decision((0, 3))) == pytest.approx(1.5 * 0.031 + 0.01)
+    assert scheduler.time_above_s(decision((3, 3))) == 0.0
 
 
 def test_expected_wait_includes_other_tenants() -> None:
@@ -192,7 +197,7 @@ def test_telemetry_of_tenants_passes_through() -> None:
     edge = make_edge()
     lanes = (TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)
     edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", tenants=lanes),)), at_s=1.0, source="up"))
-    assert edge.node.reporter.telemetry(1.0)[1].tenants == lanes
+    assert edge.node.telemetry(1.0)[1].tenants == lanes
 
 
 def make_sharing_device() -> DeviceMachine:

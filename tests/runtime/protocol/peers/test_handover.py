@@ -498,7 +498,7 @@ def test_a_status_names_the_neighbours() -> None:
     (status,) = sent(edge.handle(received(StatusQuery(request_id=1), at_s=1.95)), "down")
     assert isinstance(status, StatusReport)
     assert [node.backlog_s for node in status.neighbours] == [0.25]
-    assert [node.tier for node in edge.node.reporter.telemetry(1.5)][:1] == ["edge"]
+    assert [node.tier for node in edge.node.telemetry(1.5)][:1] == ["edge"]
     assert len([node for node in status.telemetry if node.tier == "edge"]) <= 2
 
 

@@ -163,7 +163,8 @@ def test_refusals_say_why() -> None:
     assert offer("b", 2.0, 99.0) is None
     refusal = offer("b", 1.0, 99.0)
     assert refusal is not None
-    assert (refusal.reason, refusal.retry_after_s) == ("rate", 2.0)
+    assert refusal.reason == "rate"
+    assert refusal.message.endswith("try again in 2 s")
     assert offer("a", 1.0, 99.0) is None
     assert offer("", 1.0, 99.0) is None
     assert reason(offer("a", 1.0, 99.0)) == "tenant_full"

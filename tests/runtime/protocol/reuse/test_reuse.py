@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.inference.cache.fingerprint import payload_fingerprint
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import (
     Ack,
@@ -29,6 +28,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Inspect, Inspected, Instruction, Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
@@ -77,7 +77,7 @@ def test_each_model_s_inputs_are_sketched_as_its_own() -> None:
         given = Task(request_id=1, model=manifest.model, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
         given.decision = msgspec.structs.replace(EDGE_ALL, model=manifest.model)
         inspections = [memory.inspect(task, 0, 1.0) for task in (asked, given)]
-        first, second = (payload_fingerprint(look.payload, look.sketcher) for look in inspections)
+        first, second = (inspect_input(look).fingerprint for look in inspections)
         assert first == second
         assert first is not None
         assert first.sketch is not None
