@@ -111,7 +111,22 @@ def test_the_command_line_starts(python: Python) -> None:
 
 @pytest.mark.slow
 def test_policies_are_compared_in_the_simulator(python: Python) -> None:
-    done = python("-m", "drlctl", "evaluate", "calm", "--simulated", "--episodes", "2", "--json")
+    done = python(
+        "-m",
+        "drlctl",
+        "evaluate",
+        "calm",
+        "--simulated",
+        "--episodes",
+        "2",
+        "--policy",
+        "greedy",
+        "--policy",
+        "random",
+        "--reference",
+        "random",
+        "--json",
+    )
     assert "greedy" in json.dumps(json.loads(done.stdout))
 
 
