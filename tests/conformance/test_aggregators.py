@@ -12,7 +12,6 @@ from hypothesis.extra import numpy as hnp
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, MalformedMessage
 from drlctl.runtime.training.aggregation import AGGREGATORS, Aggregator, find_aggregator
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, ServerState, decode_state, encode_state
-from drlctl.runtime.training.aggregation.update import StateVector
 from tests.runtime.training.updates import update_of, updates_of
 
 ROBUST = sorted(name for name, aggregator in AGGREGATORS.items() if aggregator.robust)
@@ -47,7 +46,7 @@ def test_the_order_of_arrival_never_matters(deltas: np.ndarray, random: object) 
     shuffled = updates.copy()
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_array_equal(aggregator.rule.combine(updates), aggregator.rule.combine(shuffled), err_msg=name)
+        np.testing.assert_array_equal(aggregator.rule(updates), aggregator.rule(shuffled), err_msg=name)
 
 
 @pytest.mark.slow
@@ -58,7 +57,7 @@ def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> 
     counts = [1 + index for index in range(len(deltas))]
     few, many = updates_of(deltas, counts), updates_of(deltas, [factor * count for count in counts])
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_allclose(aggregator.rule.combine(few), aggregator.rule.combine(many), rtol=1e-5, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(aggregator.rule(few), aggregator.rule(many), rtol=1e-5, atol=1e-5, err_msg=name)
 
 
 @settings(max_examples=40)
@@ -66,7 +65,7 @@ def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> 
 def test_one_update_is_the_result(delta: np.ndarray, num_examples: int) -> None:
     """The combination of one update is that update."""
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_array_equal(aggregator.rule.combine([update_of(delta, num_examples=num_examples)]), delta, err_msg=name)
+        np.testing.assert_array_equal(aggregator.rule([update_of(delta, num_examples=num_examples)]), delta, err_msg=name)
 
 
 @settings(max_examples=40)
@@ -75,7 +74,7 @@ def test_equal_updates_are_the_result(delta: np.ndarray, num_clients: int) -> No
     """The combination of equal updates is that update."""
     updates = updates_of(np.tile(delta, (num_clients, 1)))
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_allclose(aggregator.rule.combine(updates), delta, rtol=1e-6, atol=1e-6, err_msg=name)
+        np.testing.assert_allclose(aggregator.rule(updates), delta, rtol=1e-6, atol=1e-6, err_msg=name)
 
 
 @settings(max_examples=40)
@@ -88,7 +87,7 @@ def test_robust_rules_limit_malicious_clients(honest: np.ndarray, lies: np.ndarr
     updates = updates_of(np.concatenate([honest, lies]), [1] * 8 + [10**9] * 2)
     largest = np.linalg.norm(honest, axis=1).max()
     for name in ROBUST:
-        combined = AGGREGATORS[name].rule.combine(updates)
+        combined = AGGREGATORS[name].rule(updates)
         assert np.linalg.norm(combined) <= 3.0 * largest + 1e-6, name
 
 
@@ -96,24 +95,24 @@ def test_the_plain_mean_is_not_robust() -> None:
     """With FedAvg, one malicious client of ten moves the result as far as it wants."""
     deltas = np.ones((10, 2), np.float32)
     deltas[9] *= -1000.0
-    np.testing.assert_allclose(AGGREGATORS["fedavg"].rule.combine(updates_of(deltas)), -99.1, rtol=1e-6)
+    np.testing.assert_allclose(AGGREGATORS["fedavg"].rule(updates_of(deltas)), -99.1, rtol=1e-6)
     for name in ROBUST:
-        assert AGGREGATORS[name].rule.combine(updates_of(deltas)).min() > 0.0, name
+        assert AGGREGATORS[name].rule(updates_of(deltas)).min() > 0.0, name
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_values_that_are_not_finite_are_refused(aggregator: Aggregator, bad: float) -> None:
     """An update with infinities or NaN is refused."""
     with pytest.raises(InvalidTensor, match="'client-001' is not_finite"):
-        aggregator.rule.combine(updates_of(np.array([[1.0, 2.0], [bad, 0.0], [1.0, 1.0]], np.float32)))
+        aggregator.rule(updates_of(np.array([[1.0, 2.0], [bad, 0.0], [1.0, 1.0]], np.float32)))
 
 
 def test_updates_that_do_not_fit_together_are_refused(aggregator: Aggregator) -> None:
     """Updates of different lengths are refused, and so is an empty list."""
     with pytest.raises(InvalidTensor, match="'b' is wrong_shape"):
-        aggregator.rule.combine([update_of([1.0, 2.0], "a"), update_of([1.0], "b")])
+        aggregator.rule([update_of([1.0, 2.0], "a"), update_of([1.0], "b")])
     with pytest.raises(InvalidTensor, match="nothing to aggregate"):
-        aggregator.rule.combine([])
+        aggregator.rule([])
 
 
 def test_weights_never_leave_the_range_of_float32(aggregator: Aggregator) -> None:
@@ -142,12 +141,12 @@ def test_aggregating_leaves_its_inputs_alone(aggregator: Aggregator) -> None:
 def test_running_statistics_are_averaged(aggregator: Aggregator) -> None:
     """Running statistics of batch normalisation are averaged, and do not affect the other weights."""
     rng = np.random.default_rng(0)
-    weights, alone = StateVector.of(np.zeros(5, np.float32), 3), np.zeros(3, np.float32)
+    weights, alone = np.zeros(5, np.float32), np.zeros(3, np.float32)
     state, state_alone = aggregator.start(5), aggregator.start(3)
     for _ in range(2):
         gradients, found = rng.normal(size=(5, 3)).astype(np.float32), 100.0 + np.arange(10, dtype=np.float32).reshape(5, 2)
         updates = updates_of(np.concatenate([gradients, found - weights[3:]], axis=1))
-        weights, state = aggregator.aggregate(weights, updates, state)
+        weights, state = aggregator.aggregate(weights, updates, state, num_trained=3)
         alone, state_alone = aggregator.aggregate(alone, updates_of(gradients), state_alone)
     np.testing.assert_allclose(weights[3:], [104.0, 105.0], rtol=1e-6)
     np.testing.assert_array_equal(weights[:3], alone)
@@ -158,7 +157,7 @@ def test_robust_rules_limit_malicious_statistics() -> None:
     deltas = np.ones((5, 3), np.float32)
     deltas[4, 2] = -1e30
     for name in ROBUST:
-        moved, _ = AGGREGATORS[name].aggregate(StateVector.of(np.zeros(3, np.float32), 2), updates_of(deltas), AGGREGATORS[name].start(3))
+        moved, _ = AGGREGATORS[name].aggregate(np.zeros(3, np.float32), updates_of(deltas), AGGREGATORS[name].start(3), num_trained=2)
         np.testing.assert_allclose(moved, 1.0, rtol=1e-6, err_msg=name)
 
 

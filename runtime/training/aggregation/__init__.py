@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, unknown_name
-from drlctl.runtime.training.aggregation.rules import CoordinateMedian, Krum, NormClipped, Rule, TrimmedMean, WeightedMean, values_of
+from drlctl.runtime.training.aggregation.rules import (
+    AggregationRule,
+    coordinate_median,
+    krum,
+    norm_clipped,
+    trimmed_mean,
+    values_of,
+    weighted_mean,
+)
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, Plain, ServerOptimiser, ServerState
-from drlctl.runtime.training.aggregation.update import StateVector, Update, Vector, find_defect
-
-__all__ = ["AGGREGATORS", "Aggregator", "find_aggregator"]
+from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 
 
 class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,7 +28,7 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
     Both apply to values with gradients. Running statistics become the clients' mean, or their median in a robust aggregator.
     """
 
-    rule: Rule
+    rule: AggregationRule
     optimiser: ServerOptimiser = Plain()
     robust: bool = False
     """Whether honest updates bound the result as long as attackers are a minority."""
@@ -30,14 +37,16 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         """The state before the first round."""
         return self.optimiser.start(num_parameters)
 
-    def aggregate(self, weights: Vector, updates: Sequence[Update], state: ServerState) -> tuple[Vector, ServerState]:
+    def aggregate(
+        self, weights: Vector, updates: Sequence[Update], state: ServerState, num_trained: int | None = None
+    ) -> tuple[Vector, ServerState]:
         """New global weights, float32 [P], and the next state, from the accepted updates of one round.
 
-        If `weights` is a `StateVector`, it says which values are running statistics.
+        Values after the first `num_trained` are running statistics; by default there are none.
         Raises InvalidInput for too few updates, and InvalidTensor for updates that differ in shape or are not finite, or if the new weights
         exceed float32's range. Then keep the old weights and the old state.
         """
-        num_trained = weights.num_trained if isinstance(weights, StateVector) else weights.size
+        num_trained = weights.size if num_trained is None else num_trained
         with np.errstate(over="ignore"):
             combined = self._combine(updates, num_trained)
             new_weights, next_state = self.optimiser.apply(weights, combined, state)
@@ -49,21 +58,21 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
 
     def _combine(self, updates: Sequence[Update], num_trained: int) -> Vector:
         if not updates or num_trained == updates[0].delta.size:
-            return self.rule.combine(updates)
-        average: Rule = CoordinateMedian() if self.robust else WeightedMean()
+            return self.rule(updates)
+        average = coordinate_median if self.robust else weighted_mean
         trained, statistics = values_of(updates, slice(num_trained)), values_of(updates, slice(num_trained, None))
-        return np.concatenate([self.rule.combine(trained), average.combine(statistics)])
+        return np.concatenate([self.rule(trained), average(statistics)])
 
 
 AGGREGATORS: dict[str, Aggregator] = {
-    "fedadam": Aggregator(rule=WeightedMean(), optimiser=Adam()),
-    "fedavg": Aggregator(rule=WeightedMean()),
-    "fedavgm": Aggregator(rule=WeightedMean(), optimiser=Momentum()),
-    "krum": Aggregator(rule=Krum(), robust=True),
-    "median": Aggregator(rule=CoordinateMedian(), robust=True),
-    "multi_krum": Aggregator(rule=Krum(several=True), robust=True),
-    "norm_clipped": Aggregator(rule=NormClipped(), robust=True),
-    "trimmed_mean": Aggregator(rule=TrimmedMean(), robust=True),
+    "fedadam": Aggregator(rule=weighted_mean, optimiser=Adam()),
+    "fedavg": Aggregator(rule=weighted_mean),
+    "fedavgm": Aggregator(rule=weighted_mean, optimiser=Momentum()),
+    "krum": Aggregator(rule=krum, robust=True),
+    "median": Aggregator(rule=coordinate_median, robust=True),
+    "multi_krum": Aggregator(rule=partial(krum, several=True), robust=True),
+    "norm_clipped": Aggregator(rule=norm_clipped, robust=True),
+    "trimmed_mean": Aggregator(rule=trimmed_mean, robust=True),
 }
 """Name -> aggregator with its usual settings. `fedavg` is the baseline."""
 

@@ -23,7 +23,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
@@ -36,14 +35,6 @@ ORDERS: tuple[int, ...] = (*range(2, 65), 80, 96, 128, 192, 256, 512, 1024)
 
 Without fractional orders epsilon is still an upper bound: 3 % too high at noise 0.7 and epsilon 9, less for smaller epsilon.
 """
-
-
-class Spent(msgspec.Struct, frozen=True, kw_only=True):
-    """The (epsilon, delta) guarantee after some rounds, and the Renyi order that gives it."""
-
-    epsilon: float
-    delta: float
-    order: int
 
 
 def private_mean(
@@ -94,8 +85,8 @@ def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int)
     return max(0.0, _log_sum_exp(terms) / (order - 1))
 
 
-def account(config: PrivacyConfig, releases: Mapping[float, int]) -> Spent:
-    """The privacy loss of `releases`: sampling fraction -> number of rounds. Epsilon is inf without noise, 0 before the first round.
+def account(config: PrivacyConfig, releases: Mapping[float, int]) -> float:
+    """Epsilon at `config.delta` for `releases`: sampling fraction -> number of rounds. It is inf without noise, 0 before the first round.
 
     Pass the fractions actually drawn. They can differ from `config.sampling_fraction`, because the number of clients is whole.
     Source: Mironov 2017, Proposition 1 (composition) and Proposition 3 (conversion).
@@ -103,11 +94,10 @@ def account(config: PrivacyConfig, releases: Mapping[float, int]) -> Spent:
     if any(not 0.0 < fraction <= 1.0 or num_rounds < 0 for fraction, num_rounds in releases.items()):
         raise InvalidInput(f"sampling fractions must be in (0, 1] and numbers of rounds >= 0, got {dict(releases)}")
     if not any(releases.values()):
-        return Spent(epsilon=0.0, delta=config.delta, order=ORDERS[0])
+        return 0.0
 
     def epsilon(order: int) -> float:
         spent = math.fsum(count * renyi_epsilon(config.noise_multiplier, fraction, order) for fraction, count in releases.items() if count)
         return spent - math.log(config.delta) / (order - 1)
 
-    best = min(ORDERS, key=epsilon)
-    return Spent(epsilon=epsilon(best), delta=config.delta, order=best)
+    return min(map(epsilon, ORDERS))

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import AirCost, AirSpec
-from drlctl.runtime.training.aggregation.rules import WeightedMean, ordered, stack
+from drlctl.runtime.training.aggregation.rules import ordered, stack, weighted_mean
 from drlctl.runtime.training.aggregation.update import Update
 
 WEAKEST_GAIN = 0.1
@@ -33,7 +33,7 @@ def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, 
     """All that the server gets of a round's updates: the noisy mean of those that were sent, and the MODELLED durations."""
     gains, sends = fade(len(updates), rng)
     sent = [update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent]
-    mean = WeightedMean().combine(sent)
+    mean = weighted_mean(sent)
     examples = np.array([update.header.num_examples for update in sent], np.float64)
     signals = stack(sent)[:, :num_trained] * (examples / examples.sum())[:, None]
     power = np.square(signals).mean(axis=1)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
 
 import msgspec
 import numpy as np
@@ -11,13 +10,8 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 
-
-class Rule(Protocol):
-    """Combines the updates of one round. Stateless; the order of the updates does not matter."""
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """One float32 vector [P] for K >= 1 updates. Raises InvalidTensor for arrays that differ in shape or are not finite."""
-        ...
+AggregationRule = Callable[[Sequence[Update]], Vector]
+"""One float32 vector [P] for the K >= 1 updates of a round, in any order. Raises InvalidTensor for arrays that `stack` refuses."""
 
 
 def ordered(updates: Sequence[Update]) -> list[Update]:
@@ -51,22 +45,16 @@ def values_of(updates: Sequence[Update], part: slice) -> list[Update]:
 # Source: Yin et al., "Byzantine-Robust Distributed Learning: Towards Optimal Statistical Rates", ICML 2018, Definitions 1 and 2.
 
 
-class CoordinateMedian(msgspec.Struct, frozen=True, kw_only=True):
+def coordinate_median(updates: Sequence[Update]) -> Vector:
     """The median of each coordinate. With fewer than K/2 attackers it lies between honest values."""
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """Float32 [P]."""
-        return np.asarray(np.median(stack(updates), axis=0)).astype(np.float32)
+    return np.asarray(np.median(stack(updates), axis=0)).astype(np.float32)
 
 
-class TrimmedMean(msgspec.Struct, frozen=True, kw_only=True):
+def trimmed_mean(updates: Sequence[Update]) -> Vector:
     """The mean of each coordinate without the lowest and the highest fifth. With up to K/5 attackers it lies between honest values."""
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """Float32 [P]."""
-        vectors = np.sort(stack(updates), axis=0)
-        num_trimmed = len(vectors) // 5
-        return np.asarray(vectors[num_trimmed : len(vectors) - num_trimmed].mean(axis=0)).astype(np.float32)
+    vectors = np.sort(stack(updates), axis=0)
+    num_trimmed = len(vectors) // 5
+    return np.asarray(vectors[num_trimmed : len(vectors) - num_trimmed].mean(axis=0)).astype(np.float32)
 
 
 # ----------------------------------------------------------------
@@ -83,37 +71,31 @@ def krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
     return np.asarray(np.sort(squared, axis=1)[:, :num_neighbours].sum(axis=1))
 
 
-class Krum(msgspec.Struct, frozen=True, kw_only=True):
-    """The update with the best score, or the mean of several. Assumes as many attackers f as K updates permit: K >= 2f + 3."""
+def krum(updates: Sequence[Update], *, several: bool = False) -> Vector:
+    """The update with the best score, or the mean of several. Assumes as many attackers f as K updates permit: K >= 2f + 3.
 
-    several: bool = False
-    """Multi-Krum: average K - f - 2 updates, the largest number that the paper's analysis covers."""
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """Float32 [P]; ties go to the smaller client name."""
-        vectors = stack(ordered(updates))
-        num_attackers = max(0, (len(vectors) - 3) // 2)
-        num_selected = max(len(vectors) - num_attackers - 2, 1) if self.several else 1
-        best = np.argsort(krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
-        return np.asarray(vectors[best].mean(axis=0)).astype(np.float32)
+    With `several` (multi-Krum), averages K - f - 2 updates, the most that the paper's analysis covers. Ties go to the smaller client name.
+    """
+    vectors = stack(ordered(updates))
+    num_attackers = max(0, (len(vectors) - 3) // 2)
+    num_selected = max(len(vectors) - num_attackers - 2, 1) if several else 1
+    best = np.argsort(krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
+    return np.asarray(vectors[best].mean(axis=0)).astype(np.float32)
 
 
 # ----------------------------------------------------------------
 # Means: of all updates weighted by examples, and of updates whose norm is bounded.
 
 
-class WeightedMean(msgspec.Struct, frozen=True, kw_only=True):
+def weighted_mean(updates: Sequence[Update]) -> Vector:
     """The mean weighted by numbers of examples (FedAvg), the baseline. One attacker can move it anywhere.
 
     FedProx uses it too; its proximal term is part of the local step (`LocalSpec.proximal`).
     Source: McMahan et al., AISTATS 2017, Algorithm 1 (server update).
     """
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """Float32 [P]."""
-        in_order = ordered(updates)
-        weights = np.array([update.header.num_examples for update in in_order], np.float64)
-        return np.asarray(weights / weights.sum() @ stack(in_order)).astype(np.float32)
+    in_order = ordered(updates)
+    weights = np.array([update.header.num_examples for update in in_order], np.float64)
+    return np.asarray(weights / weights.sum() @ stack(in_order)).astype(np.float32)
 
 
 def clip_norms(vectors: np.ndarray, max_norm: float) -> np.ndarray:
@@ -123,15 +105,12 @@ def clip_norms(vectors: np.ndarray, max_norm: float) -> np.ndarray:
     return np.asarray(vectors * factors[:, None])
 
 
-class NormClipped(msgspec.Struct, frozen=True, kw_only=True):
+def norm_clipped(updates: Sequence[Update]) -> Vector:
     """The unweighted mean of updates clipped to the round's median norm. A minority cannot raise that norm above all honest ones.
 
     One attacker moves the mean by at most 1/K of it. Clients have equal weight, because an attacker may claim any number of examples.
     Source: Sun et al., "Can You Really Backdoor Federated Learning?", 2019, section 4.3 (norm thresholding).
     """
-
-    def combine(self, updates: Sequence[Update]) -> Vector:
-        """Float32 [P]."""
-        vectors = stack(ordered(updates))
-        median_norm = float(np.median(np.linalg.norm(vectors, axis=1)))
-        return np.asarray(clip_norms(vectors, median_norm).mean(axis=0)).astype(np.float32)
+    vectors = stack(ordered(updates))
+    median_norm = float(np.median(np.linalg.norm(vectors, axis=1)))
+    return np.asarray(clip_norms(vectors, median_norm).mean(axis=0)).astype(np.float32)

@@ -13,42 +13,8 @@ from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
-__all__ = [
-    "Defect",
-    "StateVector",
-    "Update",
-    "UpdateHeader",
-    "Vector",
-    "credible_examples",
-    "find_defect",
-    "has_sound_metrics",
-    "read_vector",
-    "read_vectors",
-]
-
 Vector = np.ndarray
 """Float32 [P]: the state of a network (layout: runtime/training/common/flat.py)."""
-
-
-class StateVector(np.ndarray):
-    """Float32 [P] with its layout: `num_trained` values with gradients, followed by running statistics.
-
-    Arithmetic preserves the layout. In a plain array, all values have gradients.
-    """
-
-    num_trained: int
-
-    @classmethod
-    def of(cls, values: Vector, num_trained: int) -> StateVector:
-        """A view of the values."""
-        vector = values.view(cls)
-        vector.num_trained = num_trained
-        return vector
-
-    def __array_finalize__(self, source: object) -> None:
-        """Numpy calls this for every new array; `source` is the array that it derives from."""
-        self.num_trained = getattr(source, "num_trained", self.size)
-
 
 FLOAT32 = np.dtype(np.float32)
 

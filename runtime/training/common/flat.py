@@ -18,7 +18,6 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.training.aggregation.update import StateVector
 
 
 def num_elements(network: nn.Module) -> int:
@@ -36,13 +35,12 @@ def trainable(network: nn.Module) -> list[nn.Parameter]:
     return [parameter for parameter in network.parameters() if parameter.requires_grad]
 
 
-def to_vector(network: nn.Module) -> StateVector:
+def to_vector(network: nn.Module) -> np.ndarray:
     """float32 [n], a copy. Raises InvalidTensor for weights of another dtype."""
     tensors = _tensors(network)
     if any(tensor.dtype != torch.float32 for tensor in tensors):
         raise InvalidTensor(f"weights must be float32, got {sorted({str(tensor.dtype) for tensor in tensors})}")
-    values = np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
-    return StateVector.of(values, num_trainable(network))
+    return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
 
 
 def from_vector(network: nn.Module, vector: np.ndarray) -> None:

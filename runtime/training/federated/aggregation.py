@@ -19,7 +19,7 @@ from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
 from drlctl.runtime.training.aggregation.over_the_air import receive
 from drlctl.runtime.training.aggregation.rules import values_of
 from drlctl.runtime.training.aggregation.server_optimiser import Plain, ServerState, decode_state, encode_state
-from drlctl.runtime.training.aggregation.update import StateVector, Update, find_defect
+from drlctl.runtime.training.aggregation.update import Update, find_defect
 from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, cannot_resume, read_array, save_checkpoint, weights_file
 from drlctl.runtime.training.common.tasks import Save
 from drlctl.runtime.training.federated.sampling import num_drawn
@@ -65,7 +65,7 @@ class Aggregation:
         privacy = self._job.privacy
         if privacy is None:
             updates, air = self._received(task)
-            weights, self._state = self._aggregator.aggregate(StateVector.of(task.weights, self._num_trained), updates, self._state)
+            weights, self._state = self._aggregator.aggregate(task.weights, updates, self._state, self._num_trained)
             drift = measure_drift(values_of(updates, slice(self._num_trained)))
             return Aggregated(job=task.job, weights=weights, surface=surface, drift=drift, air=air)
         num_expected = num_drawn(self._job.sample_fraction, self._job.data.num_clients)  # public: independent of who took part
@@ -74,7 +74,7 @@ class Aggregation:
         if (defect := find_defect(weights, self._num_parameters)) is not None:
             raise InvalidTensor(f"new weights are {defect}")
         self._count_release(task.sampled, folder)
-        epsilon = account(privacy, self._releases).epsilon if privacy.noise_multiplier else None
+        epsilon = account(privacy, self._releases) if privacy.noise_multiplier else None
         return Aggregated(job=task.job, weights=weights, surface=surface, epsilon=epsilon)  # drift would reveal more about single updates
 
     def _received(self, task: Aggregate) -> tuple[Sequence[Update], AirCost | None]:

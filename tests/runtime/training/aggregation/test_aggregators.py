@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.training.aggregation import AGGREGATORS
-from drlctl.runtime.training.aggregation.rules import Krum, NormClipped, TrimmedMean
+from drlctl.runtime.training.aggregation.rules import krum, norm_clipped, trimmed_mean
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum
 from tests.runtime.training.updates import updates_of
 
@@ -36,14 +36,14 @@ def test_median_is_that_of_the_standard_library() -> None:
     """For odd and even numbers of clients."""
     for rows in (DELTAS, DELTAS[:8]):
         expected = [statistics.median(map(float, rows[:, j])) for j in range(4)]
-        np.testing.assert_allclose(AGGREGATORS["median"].rule.combine(updates_of(rows)), expected, rtol=1e-6)
+        np.testing.assert_allclose(AGGREGATORS["median"].rule(updates_of(rows)), expected, rtol=1e-6)
 
 
 def test_trimmed_mean_drops_extremes_of_each_coordinate() -> None:
     """The trimmed mean of 1, 2, 3, 4, 100 is 3. Fewer than five values are not trimmed."""
     rows = np.array([[1, 40], [2, 30], [100, 20], [3, 10], [4, -900]], np.float32)
-    np.testing.assert_allclose(TrimmedMean().combine(updates_of(rows)), [3.0, 20.0])
-    np.testing.assert_allclose(TrimmedMean().combine(updates_of(rows[:4])), [26.5, 25.0])
+    np.testing.assert_allclose(trimmed_mean(updates_of(rows)), [3.0, 20.0])
+    np.testing.assert_allclose(trimmed_mean(updates_of(rows[:4])), [26.5, 25.0])
 
 
 def plain_krum_scores(rows: np.ndarray, num_attackers: int) -> list[float]:
@@ -62,22 +62,22 @@ def test_krum_selects_by_the_written_out_score(num_updates: int, num_attackers: 
     """Krum selects the update with the best score, multi-Krum the mean of the K - f - 2 best, for the largest f with K >= 2f + 3."""
     rows = DELTAS[:num_updates]
     order = np.argsort(plain_krum_scores(rows, num_attackers), kind="stable")
-    np.testing.assert_array_equal(Krum().combine(updates_of(rows)), rows[order[0]])
+    np.testing.assert_array_equal(krum(updates_of(rows)), rows[order[0]])
     best = rows[order[: num_updates - num_attackers - 2]]
-    np.testing.assert_allclose(Krum(several=True).combine(updates_of(rows)), best.mean(axis=0), rtol=1e-5)
+    np.testing.assert_allclose(krum(updates_of(rows), several=True), best.mean(axis=0), rtol=1e-5)
 
 
 def test_krum_never_selects_two_colluding_outliers() -> None:
     """Two equal outliers have distance 0 to each other, but a distant third neighbour: 7 >= 2f + 3 with f = 2."""
     rows = np.array([[0.0], [0.1], [0.2], [0.3], [0.4], [50.0], [50.0]], np.float32)
-    assert Krum().combine(updates_of(rows)) < 1.0
-    assert Krum(several=True).combine(updates_of(rows)) < 1.0
+    assert krum(updates_of(rows)) < 1.0
+    assert krum(updates_of(rows), several=True) < 1.0
 
 
 def test_norm_clipping_by_hand() -> None:
     """(3, 4) with norm 5 is clipped to (0.3, 0.4) at the median norm 0.5. Shorter updates are unchanged."""
     rows = np.array([[3.0, 4.0], [0.0, 0.5], [0.0, 0.0]], np.float32)
-    np.testing.assert_allclose(NormClipped().combine(updates_of(rows)), [0.1, 0.9 / 3], rtol=1e-6)
+    np.testing.assert_allclose(norm_clipped(updates_of(rows)), [0.1, 0.9 / 3], rtol=1e-6)
 
 
 def test_server_momentum_by_hand() -> None:

@@ -35,7 +35,7 @@ def config_of(noise: float = 1.0, fraction: float = 0.01, max_norm: float = 1.0,
 )
 def test_epsilon_is_the_published_one(noise: float, fraction: float, rounds: int, published: float) -> None:
     """At delta = 1e-5. Integer orders alone give at least the published epsilon, and here at most 3 % more."""
-    assert published - 0.005 <= account(config_of(noise, fraction), {fraction: rounds}).epsilon <= 1.035 * published
+    assert published - 0.005 <= account(config_of(noise, fraction), {fraction: rounds}) <= 1.035 * published
 
 
 def test_without_sampling_it_is_the_gaussian_mechanism() -> None:
@@ -61,26 +61,26 @@ def test_renyi_epsilon_is_the_integral_that_defines_it(order: int) -> None:
 @given(st.floats(0.5, 5.0), st.floats(0.001, 0.5), st.integers(1, 5000))
 def test_epsilon_is_monotone(noise: float, fraction: float, rounds: int) -> None:
     """More noise, fewer participants, fewer rounds or a larger delta never increase epsilon."""
-    spent = account(config_of(noise, fraction), {fraction: rounds}).epsilon
+    spent = account(config_of(noise, fraction), {fraction: rounds})
     slack = 1e-9 * (1 + spent)
-    assert account(config_of(noise * 1.1, fraction), {fraction: rounds}).epsilon <= spent + slack
-    assert account(config_of(noise, fraction), {fraction * 0.9: rounds}).epsilon <= spent + slack
-    assert account(config_of(noise, fraction), {fraction: rounds - 1}).epsilon <= spent + slack
-    assert account(config_of(noise, fraction, delta=1e-4), {fraction: rounds}).epsilon <= spent + slack
+    assert account(config_of(noise * 1.1, fraction), {fraction: rounds}) <= spent + slack
+    assert account(config_of(noise, fraction), {fraction * 0.9: rounds}) <= spent + slack
+    assert account(config_of(noise, fraction), {fraction: rounds - 1}) <= spent + slack
+    assert account(config_of(noise, fraction, delta=1e-4), {fraction: rounds}) <= spent + slack
 
 
 def test_rounds_of_different_fractions_add_up() -> None:
     """Without sampling, order 2 costs 1 / z^2 per round. Sampled rounds add their own cost, in any order."""
-    whole, both = account(config_of(100.0), {1.0: 3}), account(config_of(100.0), {0.5: 2, 1.0: 3})
-    assert whole.epsilon == pytest.approx(3 * whole.order / (2 * 100.0**2) + math.log(1e5) / (whole.order - 1))
-    more = 2 * renyi_epsilon(100.0, 0.5, both.order)
-    assert both.epsilon == pytest.approx(3 * both.order / (2 * 100.0**2) + more + math.log(1e5) / (both.order - 1))
+    whole = {order: 3 * order / (2 * 100.0**2) + math.log(1e5) / (order - 1) for order in ORDERS}
+    assert account(config_of(100.0), {1.0: 3}) == pytest.approx(min(whole.values()))
+    both = min(epsilon + 2 * renyi_epsilon(100.0, 0.5, order) for order, epsilon in whole.items())
+    assert account(config_of(100.0), {0.5: 2, 1.0: 3}) == pytest.approx(both)
 
 
 def test_the_ends_of_the_scale() -> None:
     """No rounds cost nothing, no noise costs infinity, and no privacy loss is negative."""
-    assert account(config_of(), {}).epsilon == account(config_of(), {0.01: 0}).epsilon == 0.0
-    assert account(config_of(noise=0.0), {0.01: 1}).epsilon == math.inf
+    assert account(config_of(), {}) == account(config_of(), {0.01: 0}) == 0.0
+    assert account(config_of(noise=0.0), {0.01: 1}) == math.inf
     assert all(renyi_epsilon(1e6, 1e-6, order) >= 0.0 for order in ORDERS)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, UpdateHeader
 from drlctl.runtime.training.aggregation.over_the_air import fade, receive, upload_cost
-from drlctl.runtime.training.aggregation.rules import WeightedMean, ordered
+from drlctl.runtime.training.aggregation.rules import ordered, weighted_mean
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate
@@ -29,7 +29,7 @@ def error(snr_db: float) -> float:
     """Mean squared distance from the mean of the clients that sent, for the same channels."""
     updates = make_updates()
     _, sends = fade(len(updates), np.random.default_rng(1))
-    expected = WeightedMean().combine([update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent])
+    expected = weighted_mean([update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent])
     total, cost = receive(updates, AirSpec(snr_db=snr_db), np.random.default_rng(1), SIZE)
     assert cost.num_silent == (~sends).sum()
     return float(np.square(total.delta - expected).mean())

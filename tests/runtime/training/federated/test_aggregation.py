@@ -48,7 +48,7 @@ def test_a_release_that_no_record_tells_of_is_accounted_for(tmp_path: Path) -> N
     second = combine(before, tmp_path)
     after.restore(tmp_path)
     third = combine(after, tmp_path)
-    assert [one.epsilon for one in (first, second, third)] == [account(PRIVACY, {1.0: number}).epsilon for number in (1, 2, 3)]
+    assert [one.epsilon for one in (first, second, third)] == [account(PRIVACY, {1.0: number}) for number in (1, 2, 3)]
     assert len({one.weights.tobytes() for one in (first, second, third)}) == 3
 
 
@@ -58,15 +58,15 @@ def test_a_release_before_anything_was_saved_is_accounted_for(tmp_path: Path) ->
     after = Aggregation(JOB, SIZE)
     assert not (tmp_path / RECORDS_NAME).exists()
     after.restore(tmp_path)
-    assert combine(after, tmp_path).epsilon == account(PRIVACY, {1.0: 2}).epsilon
+    assert combine(after, tmp_path).epsilon == account(PRIVACY, {1.0: 2})
 
 
 def test_shares_are_accounted_for_as_they_were_drawn(tmp_path: Path) -> None:
     """Rounds with an eighth and a quarter of the clients, and a restart between them."""
     before, after = Aggregation(JOB, SIZE), Aggregation(JOB, SIZE)
-    assert combine(before, tmp_path, 0.125).epsilon == account(PRIVACY, {0.125: 1}).epsilon
+    assert combine(before, tmp_path, 0.125).epsilon == account(PRIVACY, {0.125: 1})
     after.restore(tmp_path)
-    assert combine(after, tmp_path, 0.25).epsilon == account(PRIVACY, {0.125: 1, 0.25: 1}).epsilon
+    assert combine(after, tmp_path, 0.25).epsilon == account(PRIVACY, {0.125: 1, 0.25: 1})
 
 
 def test_what_cannot_be_counted_is_not_released(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_what_cannot_be_counted_is_not_released(tmp_path: Path) -> None:
     with pytest.raises(FileExistsError):
         combine(server, folder)
     folder.unlink()
-    assert combine(server, folder).epsilon == account(PRIVACY, {1.0: 1}).epsilon
+    assert combine(server, folder).epsilon == account(PRIVACY, {1.0: 1})
 
 
 @pytest.mark.parametrize("content", [None, b"", b"[]", b'{"1.5": 1}', b'{"1.0": -1}'])

@@ -109,7 +109,7 @@ def test_adaptive_tau_trains_within_its_budget() -> None:
         updates = [local_steps(name, weights, state.tau, num_rounds) for name in CLIENTS]
         surface = surface_at(weights, updates)
         assert surface.smoothness == pytest.approx(1.0, rel=1e-3)
-        weights = weights + rule.combine(updates)
+        weights = weights + rule(updates)
         num_rounds, num_steps = num_rounds + 1, num_steps + state.tau
         state = controller.next(state, RoundReport(step_cost=1.0, aggregation_cost=2.0, spent=state.tau + 2.0, surface=surface))
     assert state.spent <= 60.0

@@ -384,7 +384,7 @@ def test_privacy_is_accounted_for() -> None:
     world = flat_world(given)
     world.start()
     spent = [record.epsilon for record in world.run().records]
-    assert spent == [account(EVERYBODY, {1.0: number}).epsilon for number in (1, 2, 3)]
+    assert spent == [account(EVERYBODY, {1.0: number}) for number in (1, 2, 3)]
 
 
 def test_what_is_accounted_is_the_share_that_was_drawn() -> None:
@@ -396,7 +396,7 @@ def test_what_is_accounted_is_the_share_that_was_drawn() -> None:
             world.kill(name)
         world.start()
         spent = [record.epsilon for record in world.run().records]
-        assert spent == [account(tenth, {share: number}).epsilon for number in (1, 2)]
+        assert spent == [account(tenth, {share: number}) for number in (1, 2)]
 
 
 def test_who_is_drawn_under_privacy_is_not_told_by_the_seed() -> None:

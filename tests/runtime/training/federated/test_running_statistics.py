@@ -14,10 +14,10 @@ from drlctl.runtime.errors import InvalidCheckpoint, InvalidTensor
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, PrivacyConfig, UpdateHeader
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.aggregation import find_aggregator
-from drlctl.runtime.training.aggregation.update import StateVector, Update
+from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.common.network import evaluate_network
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.compress import COMPRESSORS, CompressorState, save_state
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Decoded
@@ -60,21 +60,15 @@ def test_a_network_with_batch_normalisation_learns_under_every_server_optimiser(
     state = aggregator.start(weights.size)
     for _ in range(10):
         updates = updates_of(np.stack([client.run(weights, 10).update for client in clients]))
-        weights, state = aggregator.aggregate(weights, updates, state)
+        weights, state = aggregator.aggregate(weights, updates, state, flat.num_trainable(evaluated))
     flat.from_vector(evaluated, weights)
     assert evaluate_network(evaluated, splits["test"])[0] > 0.9
 
 
-def test_a_vector_knows_its_layout() -> None:
-    """Arithmetic and aggregators preserve it. The count of batches is not in the vector."""
+def test_the_vector_has_weights_and_running_statistics() -> None:
+    """The count of batches is not in the vector."""
     network = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
-    vector = flat.to_vector(network)
-    assert (vector.num_trained, vector.size) == (15, 21)
-    assert (vector - np.ones(21, np.float32)).num_trained == 15  # type: ignore[attr-defined]  # numpy's types do not say so
-    aggregator = find_aggregator("fedadam")
-    moved, _ = aggregator.aggregate(vector, updates_of(np.ones((2, 21), np.float32)), aggregator.start(21))
-    assert isinstance(moved, StateVector)
-    assert moved.num_trained == 15
+    assert (flat.num_trainable(network), flat.to_vector(network).size) == (15, 21)
 
 
 def test_everything_inside_a_frozen_module_is_left_out() -> None:
@@ -159,11 +153,12 @@ def test_statistics_have_no_part_in_drift() -> None:
 
 def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     """Peers with equal weights and different statistics have distance 0."""
-    observer = ObserverTrainer(make_job("gossip", 2))
+    job = make_job("gossip", 2)
+    observer = ObserverTrainer(job)
     start = observer.prepared.weights
-    assert isinstance(start, StateVector)
+    assert start is not None
     other = start.copy()
-    other[start.num_trained :] += 1.0
+    other[flat.num_trainable(make_job_network(job)) :] += 1.0
     states = tuple(GossipState(weight=0.5, vector=vector) for vector in (start, other))
     assert observer.assess(Assess(job="j", states=states)).consensus_distance == 0.0
 

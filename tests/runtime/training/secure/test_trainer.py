@@ -24,7 +24,8 @@ from drlctl.runtime.messages import (
     Survivors,
     UpdateHeader,
 )
-from drlctl.runtime.training.aggregation.update import StateVector, Update
+from drlctl.runtime.training.aggregation.update import Update
+from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
 from drlctl.runtime.training.secure.masker import Masker, read_masked
@@ -125,8 +126,8 @@ def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     assert all(isinstance(client, MaskingTrainer) for client in secure.values())
     root = trainer(job, "root", -1)
     start = root.prepared.weights
-    assert isinstance(start, StateVector)
-    start[start.num_trained :] += np.float32(far)
+    assert start is not None
+    start[flat.num_trainable(root.network) :] += np.float32(far)
     got = masked_round(job, root, secure, dropped=4)  # type: ignore[arg-type]
     plain = msgspec.structs.replace(job, secure_aggregation=False)
     deltas = []
