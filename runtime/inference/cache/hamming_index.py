@@ -32,11 +32,6 @@ class HammingIndex(Generic[K]):
     def __len__(self) -> int:
         return len(self._keys)
 
-    @property
-    def num_words(self) -> int:
-        """Capacity in words of 64 bits."""
-        return self._words.size
-
     def add(self, key: K, sketch: bytes) -> None:
         """Add a sketch. Raises InvalidInput for a key that exists, or a sketch of another length."""
         if key in self._rows:

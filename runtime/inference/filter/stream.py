@@ -18,7 +18,6 @@ import numpy as np
 
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.inference.filter import difference
-from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
@@ -77,12 +76,8 @@ class StreamFilter(Generic[A]):
         """The answer to the last processed frame; None before the first."""
         return self._answer
 
-    def check(self, picture: np.ndarray, at_s: float) -> FilterResult:
-        """Check a frame [..., C, H, W]. Raises InvalidTensor if it is not a picture."""
-        return self.check_thumbnail(thumbnail(picture, self._config.side), at_s)
-
-    def check_thumbnail(self, small: np.ndarray, at_s: float) -> FilterResult:
-        """`check` for the thumbnail of a frame."""
+    def check(self, small: np.ndarray, at_s: float) -> FilterResult:
+        """Check a frame by its grey thumbnail [side, side] (runtime/inference/image_features.py)."""
         reference = self._reference
         if reference is None or reference.thumbnail.shape != small.shape:
             return FilterResult(reason="first", difference=float("inf"), thumbnail=small, at_s=at_s)

@@ -42,7 +42,7 @@ class Streams:
 
     def check(self, name: StreamName, thumbnail: np.ndarray, at_s: float) -> FilterResult:
         """Check the next frame of a stream."""
-        result = self._filter(name).check_thumbnail(thumbnail, at_s)
+        result = self._filter(name).check(thumbnail, at_s)
         self._counts[result.reason] += 1
         return result
 

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.training.aggregation.update import find_defect
 
 
 def num_elements(network: nn.Module) -> int:
@@ -40,29 +41,36 @@ def to_vector(network: nn.Module) -> np.ndarray:
     tensors = _tensors(network)
     if any(tensor.dtype != torch.float32 for tensor in tensors):
         raise InvalidTensor(f"weights must be float32, got {sorted({str(tensor.dtype) for tensor in tensors})}")
-    return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
+    return joined(tensors)
 
 
 def from_vector(network: nn.Module, vector: np.ndarray) -> None:
     """Write float32 [n] into the module, in place. Raises InvalidTensor for another length, infinities and NaN."""
-    tensors = _tensors(network)
-    expected = sum(tensor.numel() for tensor in tensors)
-    if vector.shape != (expected,) or vector.dtype != np.float32 or not np.isfinite(vector).all():
-        raise InvalidTensor(f"expected finite float32 [{expected}] weights, got {vector.dtype}{list(vector.shape)}")
-    parts = np.split(vector, np.cumsum([tensor.numel() for tensor in tensors])[:-1])
+    fill(_tensors(network), vector)
+    for module in network.modules():
+        variance = getattr(module, "running_var", None)
+        if isinstance(variance, torch.Tensor):
+            variance.clamp_(min=0.0)
+
+
+def joined(tensors: list[torch.Tensor]) -> np.ndarray:
+    """The values of the tensors as one vector, a copy."""
+    return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
+
+
+def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
+    """Write the output of `joined` into the tensors. Raises InvalidTensor, with all unchanged, unless it is finite float32 and fits."""
+    sizes = [tensor.numel() for tensor in tensors]
+    if find_defect(vector, sum(sizes)) is not None:
+        raise InvalidTensor(f"expected finite float32 [{sum(sizes)}] weights, got {vector.dtype}{list(vector.shape)}")
     with torch.no_grad():
-        for tensor, part in zip(tensors, parts, strict=True):
+        for tensor, part in zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True):
             tensor.copy_(torch.tensor(part).view_as(tensor))
-        for module in network.modules():
-            variance = getattr(module, "running_var", None)
-            if isinstance(variance, torch.Tensor):
-                variance.clamp_(min=0.0)
 
 
 def gradient_vector(network: nn.Module) -> np.ndarray:
     """float32 [num_trainable]: the gradients of the last backward pass; 0 where there is none."""
-    parts = [np.zeros(p.numel(), np.float32) if p.grad is None else p.grad.numpy().ravel() for p in trainable(network)]
-    return np.concatenate([np.zeros(0, dtype=np.float32), *parts])
+    return joined([torch.zeros_like(parameter) if parameter.grad is None else parameter.grad for parameter in trainable(network)])
 
 
 def _tensors(network: nn.Module) -> list[torch.Tensor]:

@@ -22,7 +22,7 @@ from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Evaluate, Evaluated
-from drlctl.runtime.training.tau.control import AdaptiveTau, DecidedTau, FixedTau, TauController, TauState, round_report
+from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, TauState, round_report
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
 UNSAVED_ROUNDS = 2
@@ -44,6 +44,8 @@ class FederatedServer(RoleBase):
         self._controller = _controller(job)
         self._compares = job.tau.rule == "adaptive" and job.architecture != "hierarchical"  # edges do not forward gradients
         self._tau = prepared.tau or self._controller.start()
+        if job.tau.rule == "fixed":  # the checkpoint may be from a start with another tau
+            self._tau = msgspec.structs.replace(self._tau, tau=job.tau.tau)
         self._waits = job.target_accuracy is not None or job.tau.rule == "decided"
         unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if prepared.records else 0
         self._attempt = max(prepared.attempt + unsaved, int(at_s))  # above the numbers of an earlier start, with or without a folder
@@ -211,4 +213,4 @@ class FederatedServer(RoleBase):
 def _controller(job: FitJob) -> TauController:
     if job.tau.rule == "adaptive":
         return AdaptiveTau(learning_rate=job.local.learning_rate, budget=job.tau.budget_s, phi=job.tau.phi, max_tau=job.tau.max_tau)
-    return DecidedTau(tau=job.tau.tau) if job.tau.rule == "decided" else FixedTau(tau=job.tau.tau)
+    return FixedTau(tau=job.tau.tau)

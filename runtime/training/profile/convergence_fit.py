@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 from scipy.optimize import least_squares
@@ -26,17 +25,6 @@ PRIOR_WEIGHT = 0.05
 """Residual per unit of a parameter's logarithm. Keeps parameters that the recordings do not determine near their start."""
 _SPREAD, _NOISE, _IRREDUCIBLE, _FASTEST = range(4)
 _NUM_SHAPE = 4
-
-
-class FitError(msgspec.Struct, frozen=True, kw_only=True):
-    """Difference between predicted and recorded losses, with equal weight for all rounds."""
-
-    num_rounds: int
-    mean_absolute: float
-    """In units of the loss."""
-    mean_relative: float
-    """|predicted - recorded| / recorded."""
-    worst_relative: float
 
 
 def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Array]:
@@ -79,18 +67,11 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     return _model(least_squares(residuals, start, bounds=(start - 12.0, start + 12.0), max_nfev=60).x, recordings)
 
 
-def error(model: ConvergenceModel, recordings: Sequence[Recording]) -> FitError:
-    """The model's error on runs, preferably ones that it was not fitted to."""
+def relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:
+    """|predicted - recorded| / recorded loss of every round of the runs, preferably ones that the model was not fitted to."""
     predicted = np.concatenate(predict(model, recordings))
     recorded = np.concatenate([_recorded(recording) for recording in recordings])
-    off = np.abs(predicted - recorded)
-    relative = off / np.maximum(recorded, MIN_LOSS)
-    return FitError(
-        num_rounds=len(recorded),
-        mean_absolute=float(off.mean()),
-        mean_relative=float(relative.mean()),
-        worst_relative=float(relative.max()),
-    )
+    return np.abs(predicted - recorded) / np.maximum(recorded, MIN_LOSS)
 
 
 def _weights(recordings: Sequence[Recording]) -> Array:

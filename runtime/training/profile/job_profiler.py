@@ -9,7 +9,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
-from drlctl.runtime.training.profile.convergence_fit import error, fit
+from drlctl.runtime.training.profile.convergence_fit import fit, relative_errors
 from drlctl.runtime.training.profile.job_profile import JobProfile, RunError, job_digest
 from drlctl.runtime.training.profile.recording import Recording
 
@@ -46,11 +46,12 @@ def profile_job(
 
 
 def _error(model: ConvergenceModel, recording: Recording, *, held_out: bool) -> RunError:
-    off, taus = error(model, [recording]), {record.tau for record in recording.rounds}
+    errors = relative_errors(model, [recording])
+    taus = {record.tau for record in recording.rounds}
     return RunError(
         tau=taus.pop() if len(taus) == 1 else None,
         held_out=held_out,
-        num_rounds=off.num_rounds,
-        mean_relative=off.mean_relative,
-        worst_relative=off.worst_relative,
+        num_rounds=len(errors),
+        mean_relative=float(errors.mean()),
+        worst_relative=float(errors.max()),
     )

@@ -16,7 +16,6 @@ from drlctl.runtime.errors import InvalidDecision, InvalidModel
 from drlctl.runtime.models.networks.digits import StagedCnn
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.split.party import chain_stages, split_stages
 
 Tensors = tuple[torch.Tensor, ...]
 
@@ -84,8 +83,12 @@ def _cut(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
         if not 1 <= cut <= len(network.stages):
             raise InvalidDecision(f"cut must be in 1..{len(network.stages)} for this network, got {cut}")
         return ClientModel(network, cut), ServerModel(network, cut)
-    front, back = split_stages(chain_stages(network), (cut,))
-    return nn.Sequential(*front), nn.Sequential(*back)
+    if not isinstance(network, nn.Sequential):
+        raise InvalidModel(f"split learning needs a Sequential or a StagedCnn, got {type(network).__name__}")
+    if not 1 <= cut < len(network):
+        raise InvalidDecision(f"cut must be in 1..{len(network) - 1} for this network, got {cut}")
+    stages = list(network)
+    return nn.Sequential(*stages[:cut]), nn.Sequential(*stages[cut:])
 
 
 def _early_ends(network: StagedCnn, cut: int) -> tuple[int, ...]:

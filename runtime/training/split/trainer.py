@@ -40,7 +40,7 @@ class Half:
     def __init__(self, module: nn.Module, spec: LocalSpec, path: Path | None) -> None:
         self._module, self._seed, self._path = module, spec.seed, path
         self._optimiser = torch.optim.SGD(flat.trainable(module), lr=spec.learning_rate, momentum=spec.momentum)
-        self._party = Party([module], self._optimiser)
+        self._party = Party(module, self._optimiser)
         self.num_steps = 0
         self._round, self._before = -1, b""
         if path is not None and path.is_file():
@@ -63,7 +63,6 @@ class Half:
         """Take a step, and return the gradients to send."""
         with step_randomness(self._seed, self.num_steps):
             out = self._party.backward(gradients)
-        self._party.step()
         self.num_steps += 1
         return out
 

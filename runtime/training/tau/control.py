@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import Protocol
 
 import msgspec
 
@@ -62,18 +61,6 @@ class TauState(msgspec.Struct, frozen=True, kw_only=True):
     """The budget does not allow another round."""
 
 
-class TauController(Protocol):
-    """Chooses tau after each aggregation."""
-
-    def start(self) -> TauState:
-        """The state before the first round."""
-        ...
-
-    def next(self, state: TauState, report: RoundReport) -> TauState:
-        """The state after a round."""
-        ...
-
-
 def affordable_steps(remaining: float, step_cost: float, aggregation_cost: float) -> int | None:
     """Local steps that `remaining` buys besides one aggregation. Negative if it does not buy the aggregation, None if unlimited."""
     if math.isinf(remaining) or (step_cost == 0.0 and remaining >= aggregation_cost):
@@ -93,7 +80,7 @@ def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, 
 
 
 class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
-    """A constant tau, the baseline. Only the last round may be shorter, to stay within the budget."""
+    """Keeps tau, the baseline. Only the last round may be shorter, to stay within the budget. A decision may replace it in the state."""
 
     tau: int
     budget: float = math.inf
@@ -109,23 +96,7 @@ class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
     def next(self, state: TauState, report: RoundReport) -> TauState:
         """The same tau as long as the budget lasts. Discards a diverged round."""
         discard = report.surface is not None and not report.surface.is_finite()
-        return _spend(msgspec.structs.replace(state, discard=discard), report, self.budget, 0.0, self.tau)
-
-
-class DecidedTau(msgspec.Struct, frozen=True, kw_only=True):
-    """Keeps the tau of the last round. The server replaces it when a new decision arrives."""
-
-    tau: int
-    """Used until the first decision."""
-
-    def start(self) -> TauState:
-        """The configured tau."""
-        return TauState(tau=self.tau)
-
-    def next(self, state: TauState, report: RoundReport) -> TauState:
-        """The tau of the last round. Discards a diverged round."""
-        discard = report.surface is not None and not report.surface.is_finite()
-        return msgspec.structs.replace(state, spent=state.spent + report.spent, discard=discard)
+        return _spend(msgspec.structs.replace(state, discard=discard), report, self.budget, 0.0, state.tau)
 
 
 class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,3 +147,7 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
             return objective(surface, learning_rate=self.learning_rate, phi=self.phi, total_steps=total, num_steps=num_steps)
 
         return min(range(1, min(SEARCH_FACTOR * previous, self.max_tau) + 1), key=bound)
+
+
+TauController = FixedTau | AdaptiveTau
+"""Chooses tau after each aggregation: `start` gives the state before the first round, and `next` the state after a round."""

@@ -1,8 +1,7 @@
 """Transfer learning: reuse the lower layers of a trained network for another task, frozen or as initial weights.
 
-Frozen layers are neither trained nor sent, and their running statistics do not change: `runtime/training/common/flat.py` excludes them from the
-vector, and training keeps them in evaluation mode. For distillation, pass a `drlctl.runtime.models.learn.train.Teacher` to `LocalTrainer` or
-`train_network`. runtime/training/transfer/transferred.py applies all this at a job's nodes.
+Frozen layers are neither trained nor sent, and their running statistics do not change: flat vectors exclude them, and training keeps them
+in evaluation mode. transferred.py applies this at a job's nodes.
 
 A *layer* is a submodule with parameters, in the module's order of registration: the members of its outermost Sequential or ModuleLists.
 Wrappers around a single submodule, such as PixelInput, are skipped.
@@ -18,15 +17,14 @@ import numpy as np
 import torch
 from torch import nn
 
-from drlctl.runtime.errors import InvalidModel, InvalidTensor
-from drlctl.runtime.training.aggregation.update import find_defect
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.training.common import flat
 
 
-def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str], *, freeze: bool = True) -> int:
-    """Copy the named submodules' weights and buffers ("0", "network.stages.1") from `base`, and freeze them.
+def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str]) -> None:
+    """Copy the named submodules' weights and buffers ("0", "network.stages.1") from `base`.
 
-    Returns the number of remaining trainable parameters. Raises InvalidModel, before copying, for a layer missing in either network, or
-    whose weights differ in name or shape.
+    Raises InvalidModel, before copying, for a layer missing in either network, or whose weights differ in name or shape.
     """
     pairs = [(find_layer(base, name), find_layer(network, name)) for name in layers]
     for name, (source, target) in zip(layers, pairs, strict=True):
@@ -34,9 +32,6 @@ def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str], *, 
             raise InvalidModel(f"layer {name!r} differs between the networks: {_shapes(source)} and {_shapes(target)}")
     for source, target in pairs:
         target.load_state_dict(source.state_dict())
-    if freeze:
-        freeze_layers(network, layers)
-    return sum(parameter.numel() for parameter in network.parameters() if parameter.requires_grad)
 
 
 def freeze_layers(network: nn.Module, layers: Sequence[str]) -> None:
@@ -77,20 +72,12 @@ def lowest_layers(network: nn.Module, count: int) -> tuple[str, ...]:
 
 def state_vector(modules: Iterable[nn.Module]) -> np.ndarray:
     """float32 [F]: all parameters and floating-point buffers of these modules, trainable or not."""
-    parts = [tensor.detach().numpy().ravel() for tensor in _state(modules)]
-    return np.concatenate([np.zeros(0, dtype=np.float32), *parts]).astype(np.float32)
+    return flat.joined(_state(modules)).astype(np.float32)
 
 
 def load_state_vector(modules: Iterable[nn.Module], vector: np.ndarray) -> None:
     """Load the output of `state_vector`, in place. Raises InvalidTensor for another length or dtype, infinities and NaN."""
-    tensors = _state(modules)
-    sizes = [tensor.numel() for tensor in tensors]
-    if (defect := find_defect(vector, sum(sizes))) is not None:
-        got = f"{vector.dtype}{list(vector.shape)}"
-        raise InvalidTensor(f"the base's weights are {defect}: expected finite float32 [{sum(sizes)}], got {got}")
-    with torch.no_grad():
-        for tensor, part in zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True):
-            tensor.copy_(torch.tensor(part).view_as(tensor))
+    flat.fill(_state(modules), vector)
 
 
 def _with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:

@@ -94,4 +94,4 @@ class Transferred:
         names = lowest_layers(self._network, count)
         if (theirs := lowest_layers(base, count)) != names:
             raise InvalidModel(f"expected a base whose lowest layers are {', '.join(names)}, got {', '.join(theirs)}")
-        reuse_layers(base, self._network, names, freeze=False)
+        reuse_layers(base, self._network, names)

@@ -96,7 +96,7 @@ def test_unknown_names_are_refused_before_nodes_start(job: FitJob, kind: type[Dr
 @pytest.mark.parametrize(
     ("job", "message"),
     [
-        (FitJob(architecture="split", cut=6), "cuts must increase and lie in 1..5, got \\[6\\]"),
+        (FitJob(architecture="split", cut=6), "cut must be in 1..5 for this network, got 6"),
         (FitJob(data=DataSpec(root_fraction=0.2), transfer=TransferSpec(frozen=9)), "9 layers"),
         (FitJob(architecture="split", cut=1, network=NetworkSpec(factory="nowhere:nothing")), "cannot import 'nowhere'"),
     ],

@@ -56,7 +56,7 @@ def test_room_shrinks_with_its_entries() -> None:
         index.add(key, sketch)
     for key in range(995):
         index.remove(key)
-    assert index.num_words <= 4 * 16
+    assert index._words.size <= 4 * 16
     for key in range(995, 1000):
         assert index.nearest(sketches[key], 0) == (key, 0)
 

@@ -7,9 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from drlctl.runtime.inference.cache import Sketcher, fingerprint
-from drlctl.runtime.inference.cache.fingerprint import payload_digest, payload_fingerprint
-from drlctl.runtime.messages import Ping, TensorSpec
+from drlctl.runtime.inference.cache.fingerprint import payload_digest
+from drlctl.runtime.messages import Ping
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import seal, unseal
@@ -51,11 +50,3 @@ def test_two_inputs_that_differ_in_a_header_only_are_two() -> None:
 def test_codecs_do_not_share_digests() -> None:
     """The same tensors in two lossless codecs have different digests."""
     assert payload_digest(pack([FLOATS], "identity")) != payload_digest(pack([FLOATS], "identity+zstd"))
-
-
-@pytest.mark.parametrize("codec", ["identity", "identity+zstd"])
-def test_the_sketch_is_that_of_the_decoded_tensors(codec: str) -> None:
-    """A payload's sketch is that of its decoded tensors."""
-    sketcher = Sketcher([TensorSpec(shape=FLOATS.shape, dtype="float32")])
-    assert payload_fingerprint(pack([FLOATS], codec), sketcher).sketch == fingerprint([FLOATS], sketcher).sketch
-    assert payload_fingerprint(pack([FLOATS], codec)).sketch is None

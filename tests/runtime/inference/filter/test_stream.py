@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
 from drlctl.runtime.inference.filter.difference import blocked, mean
+from drlctl.runtime.inference.image_features import thumbnail
 
 
 def frame(level: int) -> np.ndarray:
-    return np.full((1, 1, 16, 16), level, dtype=np.uint8)
+    return np.full((16, 16), level, dtype=np.float32)
 
 
 def run(filter_: StreamFilter[str], picture: np.ndarray, at_s: float, answer: str) -> FilterResult:
@@ -70,9 +71,9 @@ def test_another_frame_size_starts_anew() -> None:
     """A frame of another size counts as the first."""
     filter_: StreamFilter[str] = StreamFilter(FilterConfig(threshold=5.0))
     run(filter_, frame(0), 0.0, "a")
-    assert filter_.check(np.zeros((1, 1, 8, 8), dtype=np.uint8), 0.1).reason == "first"
+    assert filter_.check(np.zeros((8, 8), dtype=np.float32), 0.1).reason == "first"
     with pytest.raises(InvalidTensor):
-        filter_.check(np.zeros((8, 8), dtype=np.uint8), 0.2)
+        thumbnail(np.zeros((8, 8), dtype=np.uint8), 32)
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.floats(0.0, 0.5)), max_size=40), st.floats(0, 300), st.floats(0.1, 2.0))

@@ -139,5 +139,5 @@ def test_weights_that_are_not_there_are_an_error(tmp_path: Path) -> None:
     np.testing.assert_array_equal(read_trained(tmp_path), np.arange(3, dtype=np.float32))
     whole = (tmp_path / TRAINED_NAME).read_bytes()
     (tmp_path / TRAINED_NAME).write_bytes(whole[: len(whole) // 2])
-    with pytest.raises(InvalidCheckpoint, match="cannot read trained weights"):
+    with pytest.raises(InvalidCheckpoint, match="cannot read 'weights'"):
         read_trained(tmp_path)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
-from drlctl.runtime.training.profile.convergence_fit import error, fit, predict
+from drlctl.runtime.training.profile.convergence_fit import fit, predict, relative_errors
 from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.training.tau.adaptive import combine_estimates
 from tests.runtime.training.profile.federated_runs import record_run
@@ -155,7 +155,7 @@ def modelled_run(tau: int, num_rounds: int) -> Recording:
 def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
     """Within a few percent, for values of tau between and beyond the fitted ones."""
     fitted = fit([modelled_run(tau, 30) for tau in (1, 5, 20)])
-    assert error(fitted, [modelled_run(tau, 20) for tau in (2, 10, 40)]).mean_relative < 0.05
+    assert relative_errors(fitted, [modelled_run(tau, 20) for tau in (2, 10, 40)]).mean() < 0.05
 
 
 def test_predictions_are_the_steps_one_by_one() -> None:
@@ -178,10 +178,10 @@ def test_too_little_or_diverged_runs_are_not_fitted() -> None:
 def test_real_federated_runs_are_followed_at_taus_that_were_not_fitted(capsys: pytest.CaptureFixture[str]) -> None:
     """Digits, eight label-skewed clients: fitted at tau 2, 5 and 20, the mean error of the loss at tau 10 is below a fifth."""
     fitted = fit([record_run(tau, rounds) for tau, rounds in ((2, 40), (5, 16), (20, 6))])
-    held_out = error(fitted, [record_run(10, 8)])
+    held_out = relative_errors(fitted, [record_run(10, 8)])
     with capsys.disabled():
-        print(f"\nconvergence model on held-out tau 10: {held_out}")
-    assert held_out.mean_relative < 0.2
+        print(f"\nconvergence model on held-out tau 10: mean error {held_out.mean():.1%}, worst {held_out.max():.1%}")
+    assert held_out.mean() < 0.2
 
 
 def test_a_round_that_was_not_evaluated_is_no_recording() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from itertools import combinations
 
 import numpy as np
 import pytest
@@ -12,7 +11,8 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.errors import InvalidDecision, InvalidModel, InvalidTensor
-from drlctl.runtime.training.split.party import Party, Tensors, chain_stages, loss_and_gradient, split_stages
+from drlctl.runtime.training.split.model import split_model
+from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
 
 RNG = np.random.default_rng(0)
 INPUTS = RNG.normal(size=(6, 1, 8, 8)).astype(np.float32)
@@ -61,17 +61,16 @@ def take_step(parties: list[Party]) -> float:
     loss, gradients = loss_and_gradient(values, LABELS)
     for party in reversed(parties):
         gradients = party.backward(gradients)
-        party.step()
     return loss
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cuts", [cuts for count in (1, 2) for cuts in combinations(range(1, 6), count)])
-def test_gradients_and_steps_are_the_whole_networks(cuts: tuple[int, ...]) -> None:
-    """For every cut and pair of cuts: the loss, and the weights after three steps."""
+@pytest.mark.parametrize("cut", range(1, 6))
+def test_gradients_and_steps_are_the_whole_networks(cut: int) -> None:
+    """For every cut: the loss, and the weights after three steps."""
     whole = convolutions()
-    segments = split_stages(chain_stages(copy.deepcopy(whole)), cuts)
-    parties = [Party(segment, _sgd([p for stage in segment for p in stage.parameters()])) for segment in segments]
+    sides = split_model(copy.deepcopy(whole), cut)
+    parties = [party_of(side) for side in sides]
     optimiser = torch.optim.SGD(whole.parameters(), lr=0.1, momentum=0.9)
     for _ in range(3):
         loss = functional.cross_entropy(whole(torch.tensor(INPUTS)), torch.tensor(LABELS))
@@ -79,20 +78,19 @@ def test_gradients_and_steps_are_the_whole_networks(cuts: tuple[int, ...]) -> No
         torch.autograd.backward(loss)
         optimiser.step()
         assert take_step(parties) == pytest.approx(loss.item(), abs=1e-5)
-    split = [tensor for party in parties for stage in party.stages for tensor in stage.state_dict().values()]
+    split = [tensor for side in sides for tensor in side.state_dict().values()]
     for expected, got in zip(whole.state_dict().values(), split, strict=True):
         torch.testing.assert_close(got, expected, atol=1e-5, rtol=0)
 
 
-@pytest.mark.parametrize("cuts", [(1,), (2,), (1, 2)])
-def test_several_tensors_may_cross_a_cut(cuts: tuple[int, ...]) -> None:
+def test_several_tensors_may_cross_a_cut() -> None:
     """A skip connection across the cut also returns its gradient."""
     stages = [Fork(), Middle(), Join()]
     inputs = RNG.normal(size=(5, 4)).astype(np.float32)
     leaf = torch.tensor(inputs, requires_grad=True)
     logits = stages[2](*stages[1](*stages[0](leaf)))
     torch.autograd.backward(functional.cross_entropy(logits, torch.tensor(LABELS[:5])))
-    parties = [Party(segment) for segment in split_stages(stages, cuts)]
+    parties = [party_of(stage) for stage in stages]
     values: tuple[np.ndarray, ...] = (inputs,)
     for party in parties:
         values = party.forward(values)
@@ -103,15 +101,15 @@ def test_several_tensors_may_cross_a_cut(cuts: tuple[int, ...]) -> None:
     np.testing.assert_allclose(gradients[0], leaf.grad.numpy(), atol=1e-6)
 
 
-@pytest.mark.parametrize("cuts", [(0,), (6,), (3, 3), (4, 2)])
-def test_cuts_that_leave_a_party_without_stages_are_refused(cuts: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("cut", [0, 6])
+def test_cuts_that_leave_a_party_without_stages_are_refused(cut: int) -> None:
     with pytest.raises(InvalidDecision):
-        split_stages(chain_stages(convolutions()), cuts)
+        split_model(convolutions(), cut)
 
 
 def test_what_does_not_fit_is_refused() -> None:
     """Gradients without a forward pass, of another shape or not finite, an unordered module, and labels out of range."""
-    party = Party(chain_stages(convolutions()))
+    party = party_of(convolutions())
     with pytest.raises(InvalidTensor):
         party.backward((np.zeros((6, 3), np.float32),))
     party.forward((INPUTS,))
@@ -119,10 +117,11 @@ def test_what_does_not_fit_is_refused() -> None:
         with pytest.raises(InvalidTensor):
             party.backward((bad,))
     with pytest.raises(InvalidModel):
-        chain_stages(nn.Linear(1, 1))
+        split_model(nn.Linear(1, 1), 1)
     with pytest.raises(InvalidTensor):
         loss_and_gradient((np.zeros((2, 3), np.float32),), np.array([0, 3]))
 
 
-def _sgd(parameters: list[nn.Parameter]) -> torch.optim.SGD | None:
-    return torch.optim.SGD(parameters, lr=0.1, momentum=0.9) if parameters else None
+def party_of(module: nn.Module) -> Party:
+    """With momentum. The optimiser of a module without weights gets one that nothing uses."""
+    return Party(module, torch.optim.SGD(list(module.parameters()) or [nn.Parameter(torch.zeros(1))], lr=0.1, momentum=0.9))

@@ -15,7 +15,7 @@ from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.transfer.layers import layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
+from drlctl.runtime.training.transfer.layers import freeze_layers, layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
 
 
 def network(num_classes: int, seed: int) -> nn.Sequential:
@@ -35,7 +35,8 @@ def drawn_examples() -> Examples:
 def test_the_base_is_reused_and_never_moves() -> None:
     """After training another task, the body has the base's weights and statistics. The vector has only the head."""
     base, student = network(5, seed=1), network(2, seed=2)
-    assert reuse_layers(base, student, ["0"]) == 18
+    reuse_layers(base, student, ["0"])
+    freeze_layers(student, ["0"])
     start = flat.to_vector(student)
     assert start.size == 18
     result = LocalTrainer(student, drawn_examples(), LocalSpec(learning_rate=0.1)).run(start, 20)
@@ -47,7 +48,8 @@ def test_the_base_is_reused_and_never_moves() -> None:
 def test_a_start_that_is_not_frozen_is_trained() -> None:
     """All 66 parameters and 16 running statistics remain trainable."""
     base, student = network(5, seed=1), network(2, seed=2)
-    assert reuse_layers(base, student, ["0"], freeze=False) == 74
+    reuse_layers(base, student, ["0"])
+    assert flat.num_trainable(student) == 74
     assert flat.num_elements(student) == 90
 
 
