@@ -13,7 +13,7 @@ from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
 from drlctl.runtime.messages import FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.training.role_assignment import Place, assign_roles
+from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.training.session import PREPARE_NODE_S, PREPARE_S, FitSession
 
 POLL_S = 0.2
@@ -23,7 +23,7 @@ POLL_S = 0.2
 class LiveJob:
     """A training job on running nodes.  A thread follows its progress.  Leaving the `with` block ends both."""
 
-    def __init__(self, job: FitJob, places: Mapping[str, Place], is_gone: Callable[[str], bool] = lambda _: False) -> None:
+    def __init__(self, job: FitJob, places: Mapping[str, AssignedRole], is_gone: Callable[[str], bool] = lambda _: False) -> None:
         """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended."""
         self._job = msgspec.structs.replace(job, folder="")  # without a folder, no episode resumes the weights of another
         self.places = dict(places)

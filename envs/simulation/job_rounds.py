@@ -11,7 +11,7 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.tau_rule import OVER, TauRule
 from drlctl.envs.system import JobReport
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.training.profile.convergence import Progress
+from drlctl.runtime.training.profile.convergence import ConvergenceState
 
 
 class JobRounds:
@@ -57,7 +57,7 @@ class JobRounds:
         If the weights diverged, the next round begins with the weights of this one.
         """
         job, model = self.job, self.job.convergence
-        before = Progress(self.progress.mean[:, envs], self.progress.variance[:, envs])
+        before = ConvergenceState(self.progress.mean[:, envs], self.progress.variance[:, envs])
         drift: np.ndarray = np.clip(np.nan_to_num(model.drift(before, self.tau_now[envs], job.learning_rate)), 0.0, 1.0)
         after = model.step(before, self.tau_now[envs], job.learning_rate, job.num_clients)
         loss = model.loss(after)
@@ -73,7 +73,7 @@ class JobRounds:
         self.began_s[envs] = at_s
         return drift
 
-    def _adapt(self, envs: np.ndarray, before: Progress, lasted_s: np.ndarray) -> None:
+    def _adapt(self, envs: np.ndarray, before: ConvergenceState, lasted_s: np.ndarray) -> None:
         """Set the next taus from the rounds that began at `before`."""
         for column, env in enumerate(envs.tolist()):
             tau = self._rule.after_round(env, before.column(column), int(self.tau_now[env]), float(lasted_s[column]))

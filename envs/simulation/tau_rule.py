@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.training.profile.convergence import Progress
+from drlctl.runtime.training.profile.convergence import ConvergenceState
 from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
 
 OVER = 0
@@ -37,7 +37,7 @@ class TauRule:
         """Whether the rule is adaptive tau, so that `after_round` must be called."""
         return self._adaptive is not None
 
-    def after_round(self, env: int, before: Progress, tau: int, lasted_s: float) -> int | None:
+    def after_round(self, env: int, before: ConvergenceState, tau: int, lasted_s: float) -> int | None:
         """The next tau after a round with `tau` that began at `before` and took `lasted_s`.
 
         It is OVER if the budget is spent, and None if the tau does not change.

@@ -13,11 +13,11 @@ from drlctl.runtime.training.common.relay import Relay
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.training.federated.backup_client import BackupClient
-from drlctl.runtime.training.federated.client import Client
+from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
 from drlctl.runtime.training.federated.server import FederatedServer
-from drlctl.runtime.training.gossip.observer import Observer
-from drlctl.runtime.training.gossip.peer import Peer
+from drlctl.runtime.training.gossip.observer import GossipObserver
+from drlctl.runtime.training.gossip.peer import GossipPeer
 from drlctl.runtime.training.secure.client import SecureClientRole
 from drlctl.runtime.training.secure.server import SecureServer
 from drlctl.runtime.training.split.client import SplitClient
@@ -70,7 +70,7 @@ class Participant:
         """Send the tau of a decision on this node to the server, if the job's tau is decided."""
         if self._start is None or self._start.job.tau.rule != "decided":
             return []
-        if isinstance(self._role, Client):
+        if isinstance(self._role, FederatedClient):
             self._role.job_view.decide()
         message: Message = SetTau(job=self.job, tau=tau)
         return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
@@ -106,7 +106,7 @@ class Participant:
 
     def view(self, at_s: float) -> JobView | None:
         """Progress of a job that trains on this node, or None."""
-        return self._role.view(at_s) if isinstance(self._role, Client) else None
+        return self._role.view(at_s) if isinstance(self._role, FederatedClient) else None
 
     @property
     def _decides_rounds(self) -> bool:
@@ -161,11 +161,11 @@ class Participant:
             case "client" if start.job.stragglers is not None and start.job.stragglers.rule == "backup":
                 return BackupClient(start.job, start.clients, prepared, self._ports)
             case "client":
-                return Client(start.job, prepared, self._ports)
+                return FederatedClient(start.job, prepared, self._ports)
             case "observer":
-                return Observer(start.job, start.clients, prepared, self._ports, at_s)
+                return GossipObserver(start.job, start.clients, prepared, self._ports, at_s)
             case "peer":
-                return Peer(start.job, start.clients, prepared, self._ports)
+                return GossipPeer(start.job, start.clients, prepared, self._ports)
 
     def _on_stop(self, peer: bytes, request_id: int, job: str, at_s: float) -> list[Instruction]:
         if job != self.job:

@@ -17,7 +17,7 @@ BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
 ROLES_DOWNWARDS: tuple[Role, ...] = ("root", "observer", *BETWEEN, "client", "peer")
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     """The address and the role of a node in a job."""
 
     address: str
@@ -27,7 +27,7 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     client: int = -1
 
 
-def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[str, str]) -> dict[str, Place]:
+def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[str, str]) -> dict[str, AssignedRole]:
     """Node name -> role. `upstreams` maps each name to the node above it ("" for the topmost), `addresses` to its address.
 
     Nodes with none below them are clients, in the order of the mapping. Nodes in between average in a hierarchical job, run the layers
@@ -52,10 +52,12 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
         if name in leaves:
             knows_all = job.architecture == "gossip" or (job.stragglers is not None and job.stragglers.rule == "backup")
             others = tuple(leaves) if knows_all else (name,) if observed else ()
-            places[name] = Place(address=addresses[name], role="peer" if observed else "client", clients=others, client=leaves.index(name))
+            places[name] = AssignedRole(
+                address=addresses[name], role="peer" if observed else "client", clients=others, client=leaves.index(name)
+            )
         elif name in roots:
             role: Role = "observer" if observed else "root"
-            places[name] = Place(address=addresses[name], role=role, clients=below if hierarchical else tuple(leaves))
+            places[name] = AssignedRole(address=addresses[name], role=role, clients=below if hierarchical else tuple(leaves))
         else:
-            places[name] = Place(address=addresses[name], role=between, clients=below)
+            places[name] = AssignedRole(address=addresses[name], role=between, clients=below)
     return places

@@ -11,7 +11,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, PeerLost, RoundFailed
 from drlctl.runtime.messages import Failure, FitJob, FitQuery, FitReady, FitReport, FitStart, FitStop, Message, RoundRecord, SetTau
-from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, Place
+from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, AssignedRole
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
@@ -28,7 +28,7 @@ _ids = itertools.count(1 << 41)
 class FitSession:
     """One job on running nodes. Leaving the `with` block closes the connections; the job continues unless it is stopped."""
 
-    def __init__(self, job: FitJob, places: Mapping[str, Place], is_gone: Callable[[str], bool] = lambda _: False) -> None:
+    def __init__(self, job: FitJob, places: Mapping[str, AssignedRole], is_gone: Callable[[str], bool] = lambda _: False) -> None:
         """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts."""
         self.job, self._places, self._is_gone = job, dict(places), is_gone
         self._stack = ExitStack()

@@ -18,7 +18,7 @@ from drlctl.runtime.messages import FitJob, FitReport, Join, RoundRecord, SetTau
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, StoredExamples, StoreExamples
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.progress import JobProgress
+from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.tau.control import TauState
@@ -48,7 +48,7 @@ class CentralServer(RoleBase):
         self._held = dict(prepared.held)
         self._peers: dict[str, bytes] = {}
         self._tau, self._attempt = job.tau.tau, prepared.attempt
-        self._progress = JobProgress(job, prepared.records, at_s)
+        self._progress = ServerProgress(job, prepared.records, at_s)
         self._since = _Since(at_s=at_s)
         self._running: tuple[str, ...] = ()
 

@@ -20,7 +20,7 @@ REPORT_BYTES = MAX_HEADER_BYTES - 1024
 """Limit on the records in a report, which is a header without tensors. The session requests the rest after the last record it received."""
 
 
-class JobProgress:
+class ServerProgress:
     """Phase, records and failures of one job. Callers pass the time in."""
 
     def __init__(self, job: FitJob, records: Sequence[RoundRecord], at_s: float, *, finished: bool = False) -> None:

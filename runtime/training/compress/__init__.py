@@ -13,7 +13,7 @@ from drlctl.runtime.training.compress.interface import (
     load_state,
     save_state,
 )
-from drlctl.runtime.training.compress.quantisers import Identity, Qsgd, Sign
+from drlctl.runtime.training.compress.quantisers import Qsgd, Sign, Uncompressed
 from drlctl.runtime.training.compress.sparse import RandomK, TopK
 
 __all__ = ["COMPRESSORS", "Compressed", "Compressor", "CompressorState", "find_compressor", "load_state", "save_state"]
@@ -21,7 +21,7 @@ __all__ = ["COMPRESSORS", "Compressed", "Compressor", "CompressorState", "find_c
 COMPRESSORS: dict[str, Compressor] = {
     "dgc": DeepGradientCompression(),
     "dgc+qsgd8": DeepGradientCompression(values=Qsgd(8)),
-    "identity": Memoryless(Identity()),
+    "identity": Memoryless(Uncompressed()),
     "qsgd2": Memoryless(Qsgd(2, bucket_elements=64)),
     "qsgd4": Memoryless(Qsgd(4)),
     "qsgd8": Memoryless(Qsgd(8)),

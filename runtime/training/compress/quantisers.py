@@ -20,7 +20,7 @@ from drlctl.runtime.transport.codecs.raw import AsIs, Frame, write_raw
 # `identity`: uncompressed float32.
 
 
-class Identity:
+class Uncompressed:
     """Uncompressed values. The frame shares the vector's memory."""
 
     num_frames = 1

@@ -11,7 +11,7 @@ import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.training.compress.interface import Compressed, Operator, check_finite, check_received
-from drlctl.runtime.training.compress.quantisers import Identity
+from drlctl.runtime.training.compress.quantisers import Uncompressed
 from drlctl.runtime.transport.codecs.interface import AS_IS, parameters_of
 from drlctl.runtime.transport.codecs.raw import Sparse, TensorHeader
 from drlctl.runtime.transport.codecs.rice import read_mask, write_mask
@@ -24,7 +24,7 @@ class _Sparsifier:
     def __init__(self, density: float, values: Operator | None = None) -> None:
         if not 0 < density <= 1:
             raise ValueError(f"density must be in (0, 1], got {density}")
-        self.density, self._values = density, values or Identity()
+        self.density, self._values = density, values or Uncompressed()
         self.num_frames = 1 + self._values.num_frames
 
     def num_kept(self, num_elements: int) -> int:

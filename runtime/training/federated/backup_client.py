@@ -12,11 +12,11 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.protocol.events import Instruction, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Prepared
-from drlctl.runtime.training.federated.client import Client
+from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps
 
 
-class BackupClient(Client):
+class BackupClient(FederatedClient):
     """One of several clients that hold copies of each other's data; `clients` are their names in the order of the parts."""
 
     def __init__(self, job: FitJob, clients: tuple[str, ...], prepared: Prepared, ports: Ports) -> None:

@@ -20,7 +20,7 @@ from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, Loca
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
-class Client(RoleBase):
+class FederatedClient(RoleBase):
     """One client of one job."""
 
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:

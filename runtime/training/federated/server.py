@@ -17,7 +17,7 @@ import numpy as np
 from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, RoundRecord, SetTau
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.progress import JobProgress
+from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
@@ -49,7 +49,7 @@ class FederatedServer(RoleBase):
         self._waits = job.target_accuracy is not None or job.tau.rule == "decided"
         unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if prepared.records else 0
         self._attempt = max(prepared.attempt + unsaved, int(at_s))  # above the numbers of an earlier start, with or without a folder
-        self._progress = JobProgress(job, prepared.records, at_s, finished=self._tau.finished)
+        self._progress = ServerProgress(job, prepared.records, at_s, finished=self._tau.finished)
         self._collected: Collected | None = None
         self._unsaved: Save | None = None
         """Task to save the round that is being evaluated."""

@@ -21,7 +21,7 @@ from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated, LocalDone, LocalSteps
-from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
 from drlctl.runtime.training.transfer.pretraining import find_base
 from drlctl.runtime.training.transfer.transferred import Transferred
 from drlctl.runtime.transport.codecs.payload import unpack
@@ -97,7 +97,7 @@ class ClientTrainer:
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
         return self._local.run(weights, task.tau, lambda kind: self._after_step(task.round, kind), compare=task.compare)
 
-    def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> Written:
+    def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
         return self._codec.write(update, gradient, number=task.round, sent_round=task.sent_round)
 
     def _use_base(self, base: list[np.ndarray]) -> None:

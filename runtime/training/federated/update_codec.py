@@ -23,7 +23,7 @@ from drlctl.runtime.transport.codecs.raw import TensorHeader
 MEMORY_NAME = "compressor.safetensors"
 
 
-class Written(NamedTuple):
+class EncodedUpdate(NamedTuple):
     """An encoded update: the compressor's header as msgpack, and its frames."""
 
     parameters: bytes
@@ -46,7 +46,7 @@ class UpdateCodec:
         self._after_round = -1
         self._rng = np.random.default_rng([job.seed, seed])
 
-    def write(self, update: np.ndarray, gradient: np.ndarray | None, *, number: int, sent_round: int) -> Written:
+    def write(self, update: np.ndarray, gradient: np.ndarray | None, *, number: int, sent_round: int) -> EncodedUpdate:
         """Encode float32 [P], and optionally a gradient's sketch, for round `number`.
 
         The compressor's state after the last update is used only if that update was sent (`sent_round`). An update discarded because its
@@ -62,7 +62,7 @@ class UpdateCodec:
             tensors.append(update[self._num_trained :])
         if gradient is not None:
             tensors.append(self._sketch(gradient))
-        return Written(msgspec.msgpack.encode(compressed.header), pack(tensors))
+        return EncodedUpdate(msgspec.msgpack.encode(compressed.header), pack(tensors))
 
     def read(self, task: Decode) -> Decoded:
         """Decode a contribution. The result has an error if it is no update of this job."""

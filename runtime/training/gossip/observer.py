@@ -15,7 +15,7 @@ from drlctl.runtime.messages import FitJob, FitReport, Gossip, Join, PeerState, 
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import has_sound_metrics, read_vector
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.progress import JobProgress
+from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import AGAIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
@@ -35,7 +35,7 @@ class _RoundStates:
     """Peers whose weights or measurements are invalid. The observer does not wait for them."""
 
 
-class Observer(RoleBase):
+class GossipObserver(RoleBase):
     """The observer of one job."""
 
     def __init__(self, job: FitJob, peers: tuple[str, ...], prepared: Prepared, ports: Ports, at_s: float) -> None:
@@ -48,7 +48,7 @@ class Observer(RoleBase):
         self._peers: dict[str, bytes] = {}
         self._timers: dict[str, RetransmissionTimer] = {}
         """Retry timers of peers that were sent weights and have not reported since."""
-        self._progress = JobProgress(job, (), at_s)
+        self._progress = ServerProgress(job, (), at_s)
         self._rounds: dict[int, _RoundStates] = {}
         self._assessing: _RoundStates | None = None
         self._next_round = min(job.evaluate_every, job.rounds)

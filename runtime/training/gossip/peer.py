@@ -27,7 +27,7 @@ MAX_WAITING = 64
 """Messages queued for averaging. Beyond this, a slow peer drops the oldest ones, which loses weight and is counted."""
 
 
-class Peer(RoleBase):
+class GossipPeer(RoleBase):
     """A peer of one job."""
 
     def __init__(self, job: FitJob, peers: tuple[str, ...], prepared: Prepared, ports: Ports) -> None:

@@ -38,15 +38,15 @@ from drlctl.runtime.training.tau.adaptive import LossSurface
 Array = npt.NDArray[np.float64]
 
 
-class Progress(NamedTuple):
+class ConvergenceState(NamedTuple):
     """State of N runs, each array [K, N] in units of the square root of the loss."""
 
     mean: Array
     variance: Array
 
-    def column(self, run: int) -> Progress:
+    def column(self, run: int) -> ConvergenceState:
         """One run, N = 1."""
-        return Progress(self.mean[:, run : run + 1], self.variance[:, run : run + 1])
+        return ConvergenceState(self.mean[:, run : run + 1], self.variance[:, run : run + 1])
 
 
 class Local(NamedTuple):
@@ -58,18 +58,18 @@ class Local(NamedTuple):
     """Variance added by the steps."""
 
 
-class Rounds(NamedTuple):
+class RoundMaps(NamedTuple):
     """Linear maps of mean and variance over a round, each array [K, N]."""
 
     contraction: Array
     bias: Array
     noise: Array
 
-    def apply(self, progress: Progress) -> Progress:
+    def apply(self, progress: ConvergenceState) -> ConvergenceState:
         """The state after the round."""
         with np.errstate(over="ignore"):
             mean = self.contraction * progress.mean + self.bias
-            return Progress(mean, self.contraction**2 * progress.variance + self.noise)
+            return ConvergenceState(mean, self.contraction**2 * progress.variance + self.noise)
 
 
 class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, forbid_unknown_fields=True):
@@ -97,32 +97,34 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, for
         if min(self.curvatures) <= 0 or sum(self.initial_gaps) <= 0:
             raise InvalidConfig(f"curvatures and the sum of initial_gaps must be > 0, got {self.curvatures} and {self.initial_gaps}")
 
-    def start(self, num_runs: int) -> Progress:
+    def start(self, num_runs: int) -> ConvergenceState:
         """N runs before their first round."""
         mean = np.sqrt(np.array(self.initial_gaps))[:, None].repeat(num_runs, axis=1)
-        return Progress(mean, np.zeros_like(mean))
+        return ConvergenceState(mean, np.zeros_like(mean))
 
-    def step(self, progress: Progress, tau: npt.ArrayLike, learning_rate: npt.ArrayLike, num_clients: npt.ArrayLike) -> Progress:
+    def step(
+        self, progress: ConvergenceState, tau: npt.ArrayLike, learning_rate: npt.ArrayLike, num_clients: npt.ArrayLike
+    ) -> ConvergenceState:
         """The state after one more round of `tau` local steps on `num_clients` clients. Each argument is [N] or a scalar."""
         return self.rounds(tau, learning_rate, num_clients, progress.mean.shape[1]).apply(progress)
 
-    def rounds(self, tau: npt.ArrayLike, learning_rate: npt.ArrayLike, num_clients: npt.ArrayLike, num: int) -> Rounds:
+    def rounds(self, tau: npt.ArrayLike, learning_rate: npt.ArrayLike, num_clients: npt.ArrayLike, num: int) -> RoundMaps:
         """The maps of `num` rounds."""
         local = self._local(tau, learning_rate, num)
-        return Rounds(
+        return RoundMaps(
             contraction=local.power.mean(axis=0),
             bias=((1.0 - local.power) * self._optima).mean(axis=0),
             noise=local.noise.mean(axis=0) / np.asarray(num_clients),
         )
 
-    def loss(self, progress: Progress) -> Array:
+    def loss(self, progress: ConvergenceState) -> Array:
         """Expected loss of the global weights, [N]; inf if the run diverged."""
         with np.errstate(over="ignore", invalid="ignore"):
             gap: Array = (progress.mean**2 + progress.variance).sum(axis=0)
         losses: Array = np.where(np.isnan(gap), np.inf, self.irreducible_loss + gap)
         return losses
 
-    def drift(self, progress: Progress, tau: npt.ArrayLike, learning_rate: npt.ArrayLike) -> Array:
+    def drift(self, progress: ConvergenceState, tau: npt.ArrayLike, learning_rate: npt.ArrayLike) -> Array:
         """Client drift in a round that starts here, [N]: E |update - mean update|^2 / E |update|^2, in 0..1.
 
         Includes the gradient noise of single clients. 0 if all updates are equal, near 1 if they cancel out.
@@ -136,7 +138,7 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, for
         drift: Array = 1.0 - np.divide(common, whole, out=np.ones_like(whole), where=whole > 0)
         return drift
 
-    def surface(self, progress: Progress, tau: int, learning_rate: float) -> LossSurface:
+    def surface(self, progress: ConvergenceState, tau: int, learning_rate: float) -> LossSurface:
         """Root mean squares of rho, beta and delta that clients would estimate after a round of `tau` steps from here, for N = 1.
 
         Source: the estimates are those of Wang et al., JSAC 2019, Algorithm 3 (runtime/training/tau/adaptive.py).

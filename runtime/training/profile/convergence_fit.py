@@ -15,7 +15,7 @@ import numpy.typing as npt
 from scipy.optimize import least_squares
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.profile.convergence import Array, ConvergenceModel, Rounds
+from drlctl.runtime.training.profile.convergence import Array, ConvergenceModel, RoundMaps
 from drlctl.runtime.training.profile.recording import Recording
 
 NUM_CLASSES, CURVATURE_RATIO = 5, 5.0
@@ -39,7 +39,7 @@ def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Ar
     progress, losses = model.start(len(recordings)), np.empty((longest, len(recordings)))
     for index in range(longest):
         columns = slice(index * len(recordings), (index + 1) * len(recordings))
-        progress = Rounds(*(part[:, columns] for part in every)).apply(progress)
+        progress = RoundMaps(*(part[:, columns] for part in every)).apply(progress)
         losses[index] = model.loss(progress)
     return [losses[: len(recording.rounds), row] for row, recording in enumerate(recordings)]
 

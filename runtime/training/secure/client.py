@@ -14,12 +14,12 @@ from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S
 from drlctl.runtime.training.common.tasks import Prepared
-from drlctl.runtime.training.federated.client import Client
+from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.tasks import LocalSteps
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
 
 
-class SecureClientRole(Client):
+class SecureClientRole(FederatedClient):
     """A client with masked updates. Takes each step once per round, and ignores repeated messages and those of other rounds."""
 
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:

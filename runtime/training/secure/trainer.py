@@ -11,7 +11,7 @@ from drlctl.runtime.training.common.steps import AfterStep
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.tasks import Aggregated, Decode, Decoded, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
-from drlctl.runtime.training.federated.update_codec import Written
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate
 from drlctl.runtime.training.secure.masker import Masker, read_masked, unmasked_mean
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered, Unmask
 
@@ -32,8 +32,8 @@ class MaskingTrainer(ClientTrainer):
         """The next masking message. Raises the errors of `Masker`."""
         return MaskingAnswered(job=task.job, round=task.round, message=self._masker.answer(task.message))
 
-    def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> Written:
-        return Written(b"", self._masker.mask(update / _scales(self._network), task.round, task.sealed))
+    def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
+        return EncodedUpdate(b"", self._masker.mask(update / _scales(self._network), task.round, task.sealed))
 
 
 class UnmaskingTrainer(ServerTrainer):

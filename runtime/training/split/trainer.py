@@ -34,7 +34,7 @@ from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, answer_to
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
 
-class Half:
+class SplitHalf:
     """One side of one client's network, with its optimiser and checkpoint."""
 
     def __init__(self, module: nn.Module, spec: LocalSpec, path: Path | None) -> None:
@@ -82,7 +82,7 @@ class SplitDevice:
         self._images, self._labels = examples.array[:, 0], examples.labels
         self._spec = msgspec.structs.replace(job.local, seed=job.local.seed + prepare.client)
         self._front = split_model(make_job_network(job), job.cut)[0]
-        self._half = Half(self._front, self._spec, _path(prepare.folder, prepare.node))
+        self._half = SplitHalf(self._front, self._spec, _path(prepare.folder, prepare.node))
         self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
 
     def answer(self, task: SplitTask) -> SplitDone:
@@ -148,7 +148,7 @@ class _ServedClient:
     def __init__(self, job: FitJob, path: Path | None, codec: UpdateCodec) -> None:
         self._job, self._codec, self._network = job, codec, make_job_network(job)
         self._front, self._back = split_model(self._network, job.cut)
-        self._half = Half(self._back, job.local, path)
+        self._half = SplitHalf(self._back, job.local, path)
         self._start = np.zeros(0, dtype=np.float32)
 
     def answer(self, task: SplitTask) -> SplitDone:

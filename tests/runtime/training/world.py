@@ -32,7 +32,7 @@ from drlctl.runtime.training.federated.tasks import (
     LocalDone,
     LocalSteps,
 )
-from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
@@ -180,7 +180,7 @@ class Node(Ports):
                 update = self._update(start, task.tau, part)
                 self.world.updates.append((task.round, self.name, update))
                 if self.world.job.secure_aggregation:
-                    written = Written(b"", self.masker.mask(update, task.round, task.sealed))
+                    written = EncodedUpdate(b"", self.masker.mask(update, task.round, task.sealed))
                 else:
                     written = self.exchange.write(update, None, number=task.round, sent_round=task.sent_round)
                 loss = float(np.square(start - optimum(self.client)).sum() / 2)

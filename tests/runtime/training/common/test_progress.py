@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
-from drlctl.runtime.training.common.progress import JobProgress, fitting_records
+from drlctl.runtime.training.common.progress import ServerProgress, fitting_records
 from drlctl.runtime.training.role_assignment import NAMES_BYTES, assign_roles
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import check_sizes, seal
@@ -20,15 +20,15 @@ def record(number: int, names: tuple[str, ...] = ("a", "b"), accuracy: float | N
     )  # fmt: skip
 
 
-def begun(given: FitJob) -> JobProgress:
+def begun(given: FitJob) -> ServerProgress:
     """A job that all clients have joined."""
-    progress = JobProgress(given, (), 0.0)
+    progress = ServerProgress(given, (), 0.0)
     assert progress.try_to_begin(("a", "b"), 2, 1, 0.0)
     return progress
 
 
 def test_it_begins_with_all_at_once_and_with_a_quorum_at_the_deadline() -> None:
-    progress = JobProgress(job(join_deadline_s=5.0), (), 10.0)
+    progress = ServerProgress(job(join_deadline_s=5.0), (), 10.0)
     assert not progress.try_to_begin(("a",), 2, 1, 14.9)
     assert progress.phase == "joining"
     assert progress.try_to_begin(("a",), 2, 1, 15.0)
@@ -37,7 +37,7 @@ def test_it_begins_with_all_at_once_and_with_a_quorum_at_the_deadline() -> None:
 
 
 def test_without_a_quorum_it_fails_and_says_who_was_there() -> None:
-    progress = JobProgress(job(join_deadline_s=5.0), (), 0.0)
+    progress = ServerProgress(job(join_deadline_s=5.0), (), 0.0)
     assert not progress.try_to_begin(("a",), 3, 2, 5.0)
     assert (progress.phase, progress.message) == ("failed", "only a joined in time; expected at least 2")
 
@@ -54,8 +54,8 @@ def test_it_is_over_after_the_last_round_or_at_the_target_or_when_the_budget_is_
     spent = begun(job(rounds=9))
     spent.add(record(1), finished=True)
     assert spent.phase == "done"
-    assert JobProgress(job(rounds=2), last.records, 0.0).phase == "done"
-    assert JobProgress(job(rounds=9), spent.records, 0.0, finished=True).phase == "done"
+    assert ServerProgress(job(rounds=2), last.records, 0.0).phase == "done"
+    assert ServerProgress(job(rounds=9), spent.records, 0.0, finished=True).phase == "done"
 
 
 def test_with_something_to_keep_it_is_done_once_that_is_on_disk() -> None:
@@ -84,13 +84,13 @@ def test_failures_count_in_a_row() -> None:
 
 def test_time_between_two_starts_is_left_out() -> None:
     """Two rounds took 4 s. One second after a restart at 100 s, the job has taken 5 s."""
-    assert JobProgress(job(), (record(1), record(2)), 100.0).lasted_s(101.0) == 5.0
+    assert ServerProgress(job(), (record(1), record(2)), 100.0).lasted_s(101.0) == 5.0
 
 
 def test_a_tau_is_decided_only_where_the_job_listens_and_never_above_its_bound() -> None:
     """Without a request, the last tau is kept."""
     for rule, expected in (("decided", 50), ("fixed", 3)):
-        progress = JobProgress(job(tau=TauSpec(rule=rule, tau=3, max_tau=50)), (), 0.0)
+        progress = ServerProgress(job(tau=TauSpec(rule=rule, tau=3, max_tau=50)), (), 0.0)
         assert progress.decided_tau(otherwise=3) == 3
         progress.request_tau(70)
         assert progress.decided_tau(otherwise=3) == expected

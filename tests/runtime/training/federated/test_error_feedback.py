@@ -12,11 +12,11 @@ from drlctl.runtime.messages import Contribution, FitJob, Join, Message, Round, 
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
-from drlctl.runtime.training.federated.client import Client
+from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, CancelLocal, Decode, Decoded, LocalDone, LocalSteps
 from drlctl.runtime.training.federated.trainer import ServerTrainer, codec_seed
-from drlctl.runtime.training.federated.update_codec import UpdateCodec, Written
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from tests.runtime.training.wires import make_job
 from tests.runtime.training.world import flat_world, job
@@ -41,7 +41,7 @@ def the_task(kind: type[Task], instructions: list[Instruction]) -> Task:
     return task
 
 
-def read(exchange: UpdateCodec, written: Written) -> np.ndarray:
+def read(exchange: UpdateCodec, written: EncodedUpdate) -> np.ndarray:
     """The decoded update."""
     header = UpdateHeader(client="a", round=1, num_examples=1)
     contribution = Contribution(request_id=1, job="j", header=header, compressor="topk1+ef", parameters=written.parameters)
@@ -69,7 +69,7 @@ def test_the_error_of_an_update_that_stayed_is_not_remembered() -> None:
 def test_a_client_says_which_update_left(newer_round: bool) -> None:
     """The second update misses its deadline or is overtaken by a newer round. It is not sent, and `sent_round` still names the first."""
     world = flat_world(job(compressor="topk1+ef"))
-    client = Client(world.job, Prepared(job="j", num_examples=1, num_parameters=3), world.nodes["device-0"])
+    client = FederatedClient(world.job, Prepared(job="j", num_examples=1, num_parameters=3), world.nodes["device-0"])
     assert the_task(LocalSteps, client.on_message(received(begin(1, "device-0"), 0.0))).sent_round == -1
     assert client.on_done(local_done(1), 1.0)
     assert the_task(LocalSteps, client.on_message(received(begin(2, "device-0"), 2.0))).sent_round == 1
