@@ -92,7 +92,7 @@ def test_a_client_without_the_base_says_so() -> None:
     assert root.prepared.weights is not None
     with pytest.raises(InvalidInput, match="has not received the pretrained network"):
         client.local_steps(steps(root.prepared.weights))
-    with pytest.raises(DrlctlError, match="wrong_shape"):
+    with pytest.raises(DrlctlError, match=r"expected finite float32 \[348\]"):
         client.local_steps(steps(root.prepared.weights, np.zeros(3, np.float32)))
 
 
