@@ -142,7 +142,7 @@ class FitSession:
         until_s = time.perf_counter() + ANSWER_S
         for name, request_id in requests.items():
             try:
-                self._answer(name, request_id, max(POLL_S, until_s - time.perf_counter()))
+                self._sessions[name].answer(request_id, max(POLL_S, until_s - time.perf_counter()))
             except PeerLost:
                 continue
 
@@ -199,18 +199,15 @@ class FitSession:
     def _query(self, name: str, since_round: int) -> Message:
         request_id = next(_ids)
         self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=ANSWER_S)
-        return self._answer(name, request_id, ANSWER_S)
+        return self._sessions[name].answer(request_id, ANSWER_S)
 
     def _answer_while(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
         """Wait for an answer, and call `check` regularly, which raises if no answer can come."""
         while True:
             rest_s = until_s - time.perf_counter()
             try:
-                return self._answer(name, request_id, min(rest_s, CHECK_S))
+                return self._sessions[name].answer(request_id, min(rest_s, CHECK_S))
             except PeerLost:
                 check()
                 if rest_s <= CHECK_S:
                     raise
-
-    def _answer(self, name: str, request_id: int, timeout_s: float) -> Message:
-        return self._sessions[name].answer(request_id, timeout_s)

@@ -201,9 +201,9 @@ def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     """The result of a failed task, with the fields that identify the task and the error. None for a task without a result."""
     if isinstance(task, Prepare):
         return Prepared(job=task.job.name, number=task.number, error=error)
-    _, kind = ANSWERS.get(type(task), ("", None))
-    if kind is None:
+    if type(task) not in ANSWERS:
         return None
+    _, kind = ANSWERS[type(task)]
     identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
     return kind(**identity, error=error)
 

@@ -6,7 +6,7 @@ The client keeps no state about sent chunks. After a loss it joins again, and th
 
 from __future__ import annotations
 
-from drlctl.runtime.messages import FitJob, FitReport, Join, Upload, Uploaded, Wanted
+from drlctl.runtime.messages import FitJob, FitReport, Upload, Uploaded, Wanted
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.central.tasks import PackedExamples, PackExamples
 from drlctl.runtime.training.common.ports import Ports
@@ -27,7 +27,6 @@ class CentralClient(RoleBase):
         """First example of the chunk being packed or sent."""
         self._transfer: int | None = None
         self._num_held = 0
-        self._join_at_s = 0.0
         self._joules = 0.0
 
     # ------------------------------------------------------------ events
@@ -61,11 +60,9 @@ class CentralClient(RoleBase):
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Send a Join: until the first answer, after a missing answer, and at intervals once all examples are uploaded."""
-        if at_s < self._join_at_s:
-            return []
-        self._pending = None
-        self._join_at_s = at_s + (REJOIN_S if self._num_held < self._num_examples else REMIND_S)
-        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=self._num_examples), at_s)
+        if at_s >= self._join_at_s:
+            self._pending = None
+        return self._join(self._num_examples, at_s, again_s=REJOIN_S if self._num_held < self._num_examples else REMIND_S)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The current chunk may be lost."""

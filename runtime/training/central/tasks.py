@@ -32,17 +32,12 @@ class StoreExamples(TrainingTask, frozen=True, kw_only=True):
     total: int
     payload: Payload
 
-    @property
-    def held(self) -> Held:
-        """The examples stored before these."""
-        return Held(num=self.first, total=self.total)
-
 
 class StoredExamples(TrainingResult, frozen=True, kw_only=True):
     """The client's examples stored so far, and the number of new bytes."""
 
     client: str
-    held: Held
+    held: Held = Held(num=0, total=0)
     new_bytes: int = 0
 
 

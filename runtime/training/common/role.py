@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 
-from drlctl.runtime.messages import Declined, FitJob, FitReport
+from drlctl.runtime.messages import Declined, FitJob, FitReport, Join
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 
@@ -20,7 +20,10 @@ class RoleBase(ABC):
     """A role as a state machine. Callers pass in times of the node's monotonic clock."""
 
     def __init__(self, job: FitJob, ports: Ports) -> None:
-        self._job, self._ports = job, ports
+        self._job = job
+        self._ports = ports
+        self._join_at_s = 0.0
+        """Time of the next Join, in roles that join a node above."""
 
     @abstractmethod
     def on_message(self, event: Received) -> list[Instruction]:
@@ -50,6 +53,13 @@ class RoleBase(ABC):
     def next_tick_at_s(self) -> float:
         """Time at which `tick` is due; infinite if never."""
         return math.inf
+
+    def _join(self, num_examples: int, at_s: float, *, base: str = "", again_s: float = REJOIN_S) -> list[Instruction]:
+        """Send a Join if one is due, and the next one `again_s` later. `base` is the digest of the pretrained network that is here."""
+        if at_s < self._join_at_s:
+            return []
+        self._join_at_s = at_s + again_s
+        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=num_examples, base=base), at_s)
 
     def _decline(self, number: int, reason: str, at_s: float, client: str = "") -> list[Instruction]:
         """Report to the node above that this client, or `client` below it, will send no update in the round."""

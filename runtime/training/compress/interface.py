@@ -67,11 +67,6 @@ class Compressed(msgspec.Struct, frozen=True, kw_only=True):
     header: TensorHeader
     frames: tuple[Frame, ...]
 
-    @property
-    def num_bytes(self) -> int:
-        """Bytes of the frames."""
-        return sum(len(frame) for frame in self.frames)
-
 
 class Operator(Protocol):
     """Encodes and decodes float32 vectors [n]. Stateless and thread-safe."""

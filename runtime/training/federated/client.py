@@ -10,7 +10,7 @@ import math
 
 import msgspec
 
-from drlctl.runtime.messages import MASKED, Contribution, FitJob, FitPhase, FitReport, JobView, Join, Round
+from drlctl.runtime.messages import MASKED, Contribution, FitJob, FitPhase, FitReport, JobView, Round
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
@@ -29,7 +29,6 @@ class FederatedClient(RoleBase):
         self._round: Round | None = None
         self._arrived_at_s = 0.0
         self._num_rounds, self._last_round = 0, -1
-        self._join_at_s = 0.0
         self._transfer: int | None = None
         self._sent_round = -1
         self._answer: tuple[Contribution, Payload] | None = None
@@ -89,11 +88,7 @@ class FederatedClient(RoleBase):
             number, self._round = self._round.round, None
             self._last_round, self._join_at_s = number, at_s + REJOIN_S
             return [CancelLocal(round=number)]
-        if at_s < self._join_at_s:
-            return []
-        message = Join(job=self._job.name, client=self._name, num_examples=self._num_examples, base=self._base_digest)
-        self._join_at_s = at_s + REJOIN_S
-        return self._ports.up_control(message, at_s)
+        return self._join(self._num_examples, at_s, base=self._base_digest)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The last update may be lost. Current local steps continue, because their update may still count."""

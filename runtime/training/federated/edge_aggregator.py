@@ -76,12 +76,9 @@ class EdgeAggregator(RoleBase):
         """Check the round's deadline, and join the cloud's job once enough devices have joined."""
         self._rounds.poll(at_s)
         out = self._go_on(at_s)
-        if at_s >= self._join_at_s and len(self._rounds.joined) >= self._rounds.quorum:
-            held = self._rounds.base.digest if self._rounds.base is not None else ""
-            message = Join(job=self._job.name, client=self._ports.name, num_examples=self._rounds.num_examples, base=held)
-            self._join_at_s = at_s + REJOIN_S
-            return [*out, *self._ports.up_control(message, at_s)]
-        return out
+        if len(self._rounds.joined) < self._rounds.quorum:
+            return out
+        return [*out, *self._join(self._rounds.num_examples, at_s, base=self._rounds.base_digest)]
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The update was not sent, so the compressor's state after it is discarded."""

@@ -230,7 +230,7 @@ class Rounds:
             return out
         current.decoding.add(name)
         member = self._members[name]
-        member.heard_at_s, member.base_digest = event.at_s, self._base_digest  # the client needed the base for its update
+        member.heard_at_s, member.base_digest = event.at_s, self.base_digest  # the client needed the base for its update
         return [*out, Decode(contribution=contribution, payload=event.payload)]
 
     def on_decoded(self, decoded: Decoded) -> None:
@@ -343,7 +343,8 @@ class Rounds:
         return sent.send
 
     @property
-    def _base_digest(self) -> str:
+    def base_digest(self) -> str:
+        """Digest of `base`; empty without one."""
         return self.base.digest if self.base is not None else ""
 
     def _payload(self, current: _Open, member: Member) -> Payload:

@@ -13,11 +13,11 @@ import math
 
 import numpy as np
 
-from drlctl.runtime.messages import FitJob, FitPhase, FitReport, Gossip, Join, PeerState, Round
+from drlctl.runtime.messages import FitJob, FitPhase, FitReport, Gossip, PeerState, Round
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import read_vector
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
 from drlctl.runtime.training.gossip.tasks import GossipDone, GossipSteps
@@ -40,7 +40,6 @@ class GossipPeer(RoleBase):
         self._state: GossipState | None = None
         self._waiting: list[GossipState] = []
         self._tau, self._round = 0, 0
-        self._join_at_s = 0.0
         self._sent_bytes, self._received_bytes, self._sending_s, self._dropped = 0, 0, 0.0, 0
         self._compute_s = 0.0
         """Since the last report to the observer, like the four above."""
@@ -75,10 +74,7 @@ class GossipPeer(RoleBase):
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Send a Join until the initial weights arrive."""
-        if at_s < self._join_at_s:
-            return []
-        self._join_at_s = at_s + REJOIN_S
-        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=self._num_examples), at_s)
+        return self._join(self._num_examples, at_s)
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The message and its weight are lost. The remaining nodes still average correctly."""

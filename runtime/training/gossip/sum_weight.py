@@ -63,19 +63,12 @@ def receive(state: GossipState, message: GossipState) -> GossipState:
 
 def ring_peer(node: int, num_nodes: int) -> int:
     """The next node on the ring."""
-    _check_peers(num_nodes)
     return (node + 1) % num_nodes
 
 
 def random_peer(node: int, num_nodes: int, rng: np.random.Generator) -> int:
-    """A random other node, uniformly."""
-    _check_peers(num_nodes)
+    """A random other node of two or more, uniformly."""
     return int((node + 1 + rng.integers(num_nodes - 1)) % num_nodes)
-
-
-def _check_peers(num_nodes: int) -> None:
-    if num_nodes < 2:
-        raise InvalidInput(f"gossip needs two nodes or more, got {num_nodes}")
 
 
 def weighted_consensus(states: Sequence[GossipState]) -> np.ndarray:

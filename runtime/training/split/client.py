@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from drlctl.runtime.messages import Declined, FitJob, FitPhase, FitReport, Join, SplitStep
+from drlctl.runtime.messages import Declined, FitJob, FitPhase, FitReport, SplitStep
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
@@ -50,7 +50,6 @@ class SplitClient(RoleBase):
         self._num_examples = prepared.num_examples
         self._current: _ClientRound | None = None
         self._num_rounds = 0
-        self._join_at_s = 0.0
 
     # ------------------------------------------------------------ events
 
@@ -74,19 +73,19 @@ class SplitClient(RoleBase):
         if not isinstance(result, SplitDone) or current is None or current.sent is not None or not _answers(result, current.heard):
             return []
         current.compute_s += result.compute_s
-        if result.error or result.segment == "weights" or result.segment == "update":  # noqa: PLR1714  # mypy narrows by these
-            return self._give_up(current, result.error or f"unexpected result {result.segment}", at_s)
+        if result.answer is None or result.answer == "weights" or result.answer == "update":  # noqa: PLR1714  # mypy narrows by these
+            return self._give_up(current, result.error or f"unexpected result {result.answer}", at_s)
         current.sent = SplitStep(
             request_id=0,
             job=self._job.name,
             client=self._ports.name,
             round=current.round,
-            step=result.step,
-            leg=result.segment,
+            step=result.answer_step,
+            leg=result.answer,
             tau=current.tau,
             loss=result.loss,
             dwell_s=at_s - current.heard_at_s,
-            metrics=self._metrics(current, at_s) if result.segment == "part" else {},
+            metrics=self._metrics(current, at_s) if result.answer == "part" else {},
         )
         current.payload = result.payload
         current.give_up_at_s = at_s + self._job.step_deadline_s * (1 + self._job.step_retries)
@@ -101,10 +100,7 @@ class SplitClient(RoleBase):
             if at_s >= current.give_up_at_s and current.sent is not None:
                 return self._give_up(current, f"the server did not answer {current.sent.leg} of step {current.sent.step} in time", at_s)
             return self._send(current, at_s)
-        if at_s < self._join_at_s:
-            return []
-        self._join_at_s = at_s + REJOIN_S
-        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=self._num_examples), at_s)
+        return self._join(self._num_examples, at_s)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """Repeat the last message soon."""
@@ -181,7 +177,7 @@ class SplitClient(RoleBase):
 
 
 def _answers(done: SplitDone, heard: SplitStep) -> bool:
-    return (done.round, done.heard, done.heard_step) == (heard.round, heard.leg, heard.step)
+    return (done.round, done.segment, done.step) == (heard.round, heard.leg, heard.step)
 
 
 def _follows(message: SplitStep, sent: SplitStep, labels_stay: bool) -> bool:

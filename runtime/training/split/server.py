@@ -75,7 +75,7 @@ class SplitSession:
 
     def answers(self, done: SplitDone) -> bool:
         """Whether the trainer's result belongs to the last message, not to an earlier attempt."""
-        return self.busy and (done.round, done.heard_step, done.heard) == (self.round.round, *self.heard)
+        return self.busy and (done.round, done.step, done.segment) == (self.round.round, *self.heard)
 
     def advance(self, done: SplitDone, at_s: float) -> None:
         """Record the trainer's answer, and set the next expected message."""
@@ -83,7 +83,7 @@ class SplitSession:
         self.compute_s += done.compute_s
         if done.loss is not None:
             self.losses[done.step] = done.loss
-        match done.segment:
+        match done.answer:
             case "part":
                 self.handed_at_s, self.due = at_s, (0, "activations")
             case "logits":
@@ -157,14 +157,14 @@ class SplitServerRole(RoleBase):
         session = self._sessions.get(result.client) if isinstance(result, SplitDone) else None
         if not isinstance(result, SplitDone) or session is None or not session.answers(result):
             return []
-        if result.error:
+        if result.answer is None:
             return self._fail(result.client, result.error, at_s)
         session.advance(result, at_s)
-        if result.segment == "update":
+        if result.answer == "update":
             return self._finish(result, session, at_s)
-        if result.segment == "weights":
+        if result.answer == "weights":
             return []
-        return self._reply(result.client, session, result.step, result.segment, result.payload, at_s)
+        return self._reply(result.client, session, result.step, result.answer, result.payload, at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Drop clients that have been silent for longer than they would retry, and repeat first messages without an answer."""

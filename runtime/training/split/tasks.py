@@ -30,27 +30,17 @@ class SplitTask(TrainingTask, frozen=True, kw_only=True):
     segment: Segment
     payload: Payload
 
-    @property
-    def heard(self) -> Segment:
-        """`segment`, under the name that its result uses."""
-        return self.segment
-
-    @property
-    def heard_step(self) -> int:
-        """`step`, under the name that its result uses."""
-        return self.step
-
 
 class SplitDone(TrainingResult, frozen=True, kw_only=True):
-    """The answer to a message, or an error. `heard` and `heard_step` identify the message."""
+    """The answer to the message that `client`, `round`, `step` and `segment` identify."""
 
     client: str
     round: int
-    heard: Segment
-    heard_step: int
     step: int
-    """Step of the answer."""
     segment: Segment
+    answer: Segment | None = None
+    """None after an error."""
+    answer_step: int = 0
     payload: Payload = Payload()
     parameters: bytes = b""
     """With `update`: as in a Contribution."""
@@ -59,14 +49,16 @@ class SplitDone(TrainingResult, frozen=True, kw_only=True):
     compute_s: float = 0.0
 
 
-def answer_to(task: SplitTask) -> SplitDone:
-    """An answer to the task, without content."""
+def answer_to(task: SplitTask, answer: Segment, payload: Payload, loss: float | None = None) -> SplitDone:
+    """An answer in the task's own step."""
     return SplitDone(
         job=task.job,
         client=task.client,
         round=task.round,
-        heard=task.segment,
-        heard_step=task.step,
         step=task.step,
         segment=task.segment,
+        answer=answer,
+        answer_step=task.step,
+        payload=payload,
+        loss=loss,
     )

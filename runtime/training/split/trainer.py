@@ -88,27 +88,29 @@ class SplitDevice:
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         tensors = tuple(unpack(task.payload).tensors)
-        step, loss = task.step, None
         match task.segment:
             case "part":
                 self._half.begin(task.round, _only(tensors))
+                done = self._go_on(task, task.step)
             case "logits":
                 loss, gradients = loss_and_gradient(tensors, self._labels[self._batch()])
+                done = answer_to(task, "logit_gradients", pack(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
-                step += 1
+                done = self._go_on(task, task.step + 1)
             case _:
                 raise InvalidInput(f"a split client cannot process {task.segment!r}")
-        done = msgspec.structs.replace(answer_to(task), step=step, loss=loss)
-        if task.segment == "logits":
-            done = msgspec.structs.replace(done, segment="logit_gradients", payload=pack(gradients))
-        elif step == task.tau:
-            self._half.save()
-            done = msgspec.structs.replace(done, segment="part", payload=pack([flat.to_vector(self._front)]))
-        else:
-            done = msgspec.structs.replace(done, segment="activations", payload=pack(self._activations()))
-        self._after_step(task.round, f"{task.segment} -> {done.segment}")
+        self._after_step(task.round, f"{task.segment} -> {done.answer}")
         return done
+
+    def _go_on(self, task: SplitTask, step: int) -> SplitDone:
+        """The activations of this step, or after the last one the client's part of the weights."""
+        if step == task.tau:
+            self._half.save()
+            done = answer_to(task, "part", pack([flat.to_vector(self._front)]))
+        else:
+            done = answer_to(task, "activations", pack(self._activations()))
+        return msgspec.structs.replace(done, answer_step=step)
 
     def _batch(self) -> np.ndarray:
         return minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
@@ -138,7 +140,7 @@ class SplitServer:
         if task.client not in self._clients:
             self._clients[task.client] = _ServedClient(self._job, _path(self._folder, task.client), self._codec)
         done = self._clients[task.client].answer(task)
-        self._after_step(task.round, f"{task.segment} -> {done.segment}")
+        self._after_step(task.round, f"{task.segment} -> {done.answer}")
         return done
 
 
@@ -153,33 +155,32 @@ class _ServedClient:
 
     def answer(self, task: SplitTask) -> SplitDone:
         tensors = tuple(unpack(task.payload).tensors)
-        done = answer_to(task)
         match task.segment:
             case "weights":
                 self._start = _only(tensors)
                 flat.from_vector(self._network, self._start)
                 self._half.begin(task.round, flat.to_vector(self._back))
-                return msgspec.structs.replace(done, segment="part", payload=pack([flat.to_vector(self._front)]))
+                return answer_to(task, "part", pack([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
-                return msgspec.structs.replace(done, segment="logits", payload=pack(self._half.forward(tensors)))
+                return answer_to(task, "logits", pack(self._half.forward(tensors)))
             case "activations":
                 labels = _labels(tensors)
                 loss, gradients = loss_and_gradient(self._half.forward(tensors[:-1]), labels)
-                return msgspec.structs.replace(done, segment="gradients", loss=loss, payload=pack(self._half.backward(gradients)))
+                return answer_to(task, "gradients", pack(self._half.backward(gradients)), loss)
             case "logit_gradients":
-                return msgspec.structs.replace(done, segment="gradients", payload=pack(self._half.backward(tensors)))
+                return answer_to(task, "gradients", pack(self._half.backward(tensors)))
             case "part":
-                return self._update(done, _only(tensors))
+                return self._update(task, _only(tensors))
             case _:
                 raise InvalidInput(f"a split server cannot process {task.segment!r}")
 
-    def _update(self, done: SplitDone, part: np.ndarray) -> SplitDone:
+    def _update(self, task: SplitTask, part: np.ndarray) -> SplitDone:
         """The round's update of the whole network, encoded for a Contribution."""
         flat.from_vector(self._front, part)
         update = flat.to_vector(self._network) - self._start
-        written = self._codec.write(update, None, number=done.round, sent_round=-1)  # split jobs use stateless compressors
+        written = self._codec.write(update, None, number=task.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
-        return msgspec.structs.replace(done, segment="update", payload=written.payload, parameters=written.parameters)
+        return msgspec.structs.replace(answer_to(task, "update", written.payload), parameters=written.parameters)
 
 
 def _path(folder: Path | None, client: str) -> Path | None:

@@ -40,7 +40,7 @@ def test_it_reads_what_it_wrote(name: str, vector: np.ndarray, seed: int) -> Non
     assert read.shape == vector.shape
     assert read.dtype == np.float32
     assert np.isfinite(read).all()
-    assert compressed.num_bytes <= 4 * vector.size + 8
+    assert sum(map(len, compressed.frames)) <= 4 * vector.size + 8
     assert state.round_number == 1
 
 

@@ -71,7 +71,7 @@ def test_warm_up_sends_less_and_less() -> None:
     state, rng, sizes = compressor.start(100_000), np.random.default_rng(0), []
     for _ in range(10):
         compressed, state = compressor.compress(rng.normal(size=100_000).astype(np.float32), state, rng)
-        sizes.append(compressed.num_bytes)
+        sizes.append(sum(map(len, compressed.frames)))
     assert sizes[::2] == sorted(sizes[::2], reverse=True)
     assert sizes[-1] < 700  # 100 values of four bytes and gaps of two
 

@@ -89,5 +89,5 @@ def test_bytes_are_those_of_the_frames() -> None:
     64.
     """
     vector = np.random.default_rng(0).normal(size=1000).astype(np.float32)
-    assert Qsgd(4).encode(vector, np.random.default_rng(0)).num_bytes == 8 + 500
-    assert 48 <= TopK(0.01).encode(vector, np.random.default_rng(0)).num_bytes <= 40 + 11
+    assert sum(map(len, Qsgd(4).encode(vector, np.random.default_rng(0)).frames)) == 8 + 500
+    assert 48 <= sum(map(len, TopK(0.01).encode(vector, np.random.default_rng(0)).frames)) <= 40 + 11

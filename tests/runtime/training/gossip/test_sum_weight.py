@@ -88,8 +88,6 @@ def test_peers_are_others_and_all_of_them() -> None:
     rng = np.random.default_rng(0)
     assert {random_peer(1, 4, rng) for _ in range(200)} == {0, 2, 3}
     assert [ring_peer(node, 3) for node in range(3)] == [1, 2, 0]
-    with pytest.raises(InvalidInput, match="two nodes or more"):
-        ring_peer(0, 1)
 
 
 def test_bad_messages_never_mix() -> None:

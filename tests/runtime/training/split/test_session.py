@@ -17,7 +17,7 @@ def leg(step: int, kind: Leg, **changes: object) -> SplitStep:
 
 def done(step: int, heard: Segment, segment: Segment, *, number: int = 4, loss: float | None = None) -> SplitDone:
     """The trainer's answer, after 0.25 s."""
-    return SplitDone(job="j", client="a", round=number, heard=heard, heard_step=step, step=step, segment=segment, loss=loss, compute_s=0.25)
+    return SplitDone(job="j", client="a", round=number, step=step, segment=heard, answer=segment, loss=loss, compute_s=0.25)
 
 
 def begun() -> SplitSession:
