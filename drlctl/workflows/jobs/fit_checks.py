@@ -66,7 +66,7 @@ def check_stages(job: FitJob) -> None:
 
 
 def _check_data(spec: DataSpec) -> None:
-    num_parts = len(load_job_data(spec).partition.indices)
+    num_parts = len(load_job_data(spec).partition)
     if num_parts < spec.num_clients:
         raise InvalidConfig(f"{spec.source} has data of {num_parts} people, too few for {spec.num_clients} clients")
     if num_parts > spec.num_clients:

@@ -12,7 +12,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import DataSpec
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, examples_of, iid
+from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, iid
 from drlctl.runtime.training.data.selection import choose_classes, class_numbers, draw_root_part, limit_clients
 from drlctl.runtime.training.data.sensors import CLASSES as ACTIVITIES
 from drlctl.runtime.training.data.sensors import load_sensors
@@ -36,9 +36,9 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
 
     def part(self, client: int) -> Examples:
         """One client's examples. Raises InvalidConfig for an unknown client."""
-        if not 0 <= client < len(self.partition.indices):
-            raise InvalidConfig(f"client {client} does not exist; the data are divided among clients 0..{len(self.partition.indices) - 1}")
-        return examples_of(self.train, self.partition, client)
+        if not 0 <= client < len(self.partition):
+            raise InvalidConfig(f"client {client} does not exist; the data are divided among clients 0..{len(self.partition) - 1}")
+        return _choose(self.train, self.partition[client])
 
 
 class _Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +57,7 @@ def load_job_data(spec: DataSpec) -> JobData:
     train = _choose(source.train, ~own)
     partition = _divide(train.labels, source.subjects[~own] if source.subjects is not None else None, spec)
     if spec.examples_per_client:
-        partition = limit_clients(partition, train.labels, spec.examples_per_client, rng)
+        partition = limit_clients(partition, spec.examples_per_client, rng)
     return JobData(classes=source.classes, train=train, own=_choose(source.train, own), test=source.test, partition=partition)
 
 

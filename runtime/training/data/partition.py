@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 
-
-class Partition(msgspec.Struct, frozen=True, kw_only=True):
-    """Disjoint sets of examples, one for each client."""
-
-    indices: tuple[np.ndarray, ...]
-    """int64 [N_i] of each client, ascending."""
-    histograms: np.ndarray
-    """int64 [clients, classes]: number of examples of each class."""
+Partition = tuple[np.ndarray, ...]
+"""The indices of each client's examples: disjoint, int64 [N_i], ascending."""
 
 
 def iid(labels: np.ndarray, num_clients: int, rng: np.random.Generator) -> Partition:
@@ -24,7 +16,7 @@ def iid(labels: np.ndarray, num_clients: int, rng: np.random.Generator) -> Parti
     Raises InvalidConfig for fewer examples than clients. Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 3.
     """
     _check_clients(labels, num_clients)
-    return _of(labels, list(np.array_split(rng.permutation(labels.size), num_clients)))
+    return _sorted(list(np.array_split(rng.permutation(labels.size), num_clients)))
 
 
 def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random.Generator) -> Partition:
@@ -47,20 +39,14 @@ def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random
         counts = _draw_counts(quota, share, left, rng)
         parts.append(np.concatenate([pool[rest - count : rest] for pool, rest, count in zip(pools, left, counts, strict=True)]))
         left = left - counts
-    return _of(labels, parts)
+    return _sorted(parts)
 
 
 def by_subject(labels: np.ndarray, subjects: np.ndarray) -> Partition:
     """One client for each person, in the order of their numbers. Labels and subjects are [N]. Raises InvalidConfig."""
     if labels.shape != subjects.shape or not labels.size:
         raise InvalidConfig(f"labels and subjects must have the same length > 0, got {labels.shape} and {subjects.shape}")
-    return _of(labels, [np.flatnonzero(subjects == subject) for subject in np.unique(subjects)])
-
-
-def examples_of(examples: Examples, partition: Partition, client: int) -> Examples:
-    """One client's examples."""
-    index = partition.indices[client]
-    return Examples(images=examples.images[index], labels=examples.labels[index])
+    return _sorted([np.flatnonzero(subjects == subject) for subject in np.unique(subjects)])
 
 
 def _draw_counts(quota: int, share: np.ndarray, left: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -75,10 +61,8 @@ def _draw_counts(quota: int, share: np.ndarray, left: np.ndarray, rng: np.random
     return counts
 
 
-def _of(labels: np.ndarray, parts: list[np.ndarray]) -> Partition:
-    num_classes = int(labels.max()) + 1
-    indices = tuple(np.sort(part) for part in parts)
-    return Partition(indices=indices, histograms=np.stack([np.bincount(labels[part], minlength=num_classes) for part in indices]))
+def _sorted(parts: list[np.ndarray]) -> Partition:
+    return tuple(np.sort(part) for part in parts)
 
 
 def _check_clients(labels: np.ndarray, num_clients: int) -> None:

@@ -34,8 +34,6 @@ def draw_root_part(num_examples: int, fraction: float, rng: np.random.Generator)
     return part
 
 
-def limit_clients(partition: Partition, labels: np.ndarray, limit: int, rng: np.random.Generator) -> Partition:
-    """At most `limit` random examples of each client. Labels are int64 [N]."""
-    indices = tuple(np.sort(rng.permutation(own)[:limit]) for own in partition.indices)
-    num_classes = partition.histograms.shape[1]
-    return Partition(indices=indices, histograms=np.stack([np.bincount(labels[own], minlength=num_classes) for own in indices]))
+def limit_clients(partition: Partition, limit: int, rng: np.random.Generator) -> Partition:
+    """At most `limit` random examples of each client."""
+    return tuple(np.sort(rng.permutation(own)[:limit]) for own in partition)

@@ -28,7 +28,7 @@ class RedundantTrainer(ClientTrainer):
         num_clients = self._job.data.num_clients
         self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]
         self._trainers: list[LocalTrainer] = [self._make_local(part) for part in self._held]
-        sizes = np.array([len(part) for part in partition.indices])
+        sizes = np.array([len(part) for part in partition])
         self._factors = encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
 
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:

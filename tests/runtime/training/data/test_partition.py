@@ -7,19 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, examples_of, iid
+from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, iid
 
 LABELS = np.repeat(np.arange(10), 60)
 
 
 def check_whole(partition: Partition, labels: np.ndarray) -> None:
-    """Check that every example occurs once and that the histograms are correct."""
-    np.testing.assert_array_equal(np.sort(np.concatenate(partition.indices)), np.arange(labels.size))
-    assert partition.histograms.sum() == labels.size
-    for index, histogram in zip(partition.indices, partition.histograms, strict=True):
-        np.testing.assert_array_equal(np.bincount(labels[index], minlength=histogram.size), histogram)
+    """Check that every example occurs once."""
+    np.testing.assert_array_equal(np.sort(np.concatenate(partition)), np.arange(labels.size))
 
 
 @settings(max_examples=40)
@@ -34,13 +30,16 @@ def test_nothing_is_lost_or_given_twice(labels: list[int], clients: int, alpha: 
     array, clients = np.array(labels), min(clients, len(labels))
     for partition in (iid(array, clients, np.random.default_rng(seed)), dirichlet(array, clients, alpha, np.random.default_rng(seed))):
         check_whole(partition, array)
-        sizes = [index.size for index in partition.indices]
+        sizes = [index.size for index in partition]
         assert max(sizes) - min(sizes) <= 1
 
 
 def test_alpha_orders_the_skew() -> None:
     """A client's largest class has nearly all its examples at alpha 0.01, and about a tenth at 1000."""
-    shares = [dirichlet(LABELS, 10, alpha, np.random.default_rng(0)).histograms.max(axis=1).mean() / 60 for alpha in (0.01, 1.0, 1000.0)]
+    shares = [
+        np.mean([np.bincount(LABELS[own]).max() for own in dirichlet(LABELS, 10, alpha, np.random.default_rng(0))]) / 60
+        for alpha in (0.01, 1.0, 1000.0)
+    ]
     assert shares[0] > 0.8
     assert shares[0] > shares[1] > shares[2]
     assert shares[2] < 0.3
@@ -49,17 +48,14 @@ def test_alpha_orders_the_skew() -> None:
 def test_the_same_seed_gives_the_same_partition() -> None:
     """All nodes compute the same partition."""
     first, again = (dirichlet(LABELS, 7, 0.5, np.random.default_rng(4)) for _ in range(2))
-    for one, other in zip(first.indices, again.indices, strict=True):
+    for one, other in zip(first, again, strict=True):
         np.testing.assert_array_equal(one, other)
 
 
 def test_by_subject_by_hand() -> None:
     """Subjects 3 and 7 with their own examples."""
     partition = by_subject(np.array([0, 1, 2, 1]), np.array([7, 3, 7, 3]))
-    assert [index.tolist() for index in partition.indices] == [[1, 3], [0, 2]]
-    assert partition.histograms.tolist() == [[0, 2, 0], [1, 0, 1]]
-    examples = Examples(images=np.arange(4), labels=np.array([0, 1, 2, 1]))
-    assert examples_of(examples, partition, 1).images.tolist() == [0, 2]
+    assert [index.tolist() for index in partition] == [[1, 3], [0, 2]]
 
 
 @pytest.mark.parametrize(("clients", "alpha"), [(0, 1.0), (601, 1.0), (3, 0.0), (3, float("inf")), (3, float("nan"))])

@@ -31,14 +31,13 @@ def test_chosen_classes_keep_their_examples_and_are_numbered_anew(labels: list[i
 
 
 def test_the_root_part_and_limits_take_what_they_say() -> None:
-    """The server gets a fifth of all examples, each client three of its own, and the histograms match."""
+    """The server gets a fifth of all examples, and each client three of its own."""
     rng, labels = np.random.default_rng(0), np.repeat(np.arange(5), 20)
     assert draw_root_part(100, 0.2, rng).sum() == 20
     partition = iid(labels, 4, rng)
-    limited = limit_clients(partition, labels, 3, rng)
-    assert [len(own) for own in limited.indices] == [3, 3, 3, 3]
-    assert all(set(few) <= set(own) for few, own in zip(limited.indices, partition.indices, strict=True))
-    assert limited.histograms.sum(axis=1).tolist() == [3, 3, 3, 3]
+    limited = limit_clients(partition, 3, rng)
+    assert [len(own) for own in limited] == [3, 3, 3, 3]
+    assert all(set(few) <= set(own) for few, own in zip(limited, partition, strict=True))
 
 
 def test_a_job_has_its_classes_and_nobody_has_the_roots_examples() -> None:
@@ -60,7 +59,7 @@ def test_people_can_be_chosen_and_their_windows_are_what_the_network_takes(tmp_p
     files = {f"s{number:02d}/s{number:02d}_01_sp.csv": recording(*["SEATED", "WALKING"] * 256) for number in (1, 2, 3)}
     source = f"sensors:{write_archive(tmp_path / 'a.tar.gz', files)}"
     data = load_job_data(DataSpec(source=source, partition="subject", num_clients=2, subjects=(3, 1)))
-    assert len(data.partition.indices) == 2
+    assert len(data.partition) == 2
     assert activity_cnn(width=0.25)(torch.tensor(data.part(0).images[:, 0])).shape == (len(data.part(0).labels), 5)
     with pytest.raises(InvalidConfig, match="no subject 9"):
         load_job_data(DataSpec(source=source, partition="subject", subjects=(9,)))

@@ -96,7 +96,7 @@ def test_the_phone_sensor_set_has_23_people() -> None:
     """Every subject did all five activities, and the mean acceleration is 1 g."""
     sensors = load_sensors(Path(os.environ["DRLCTL_DATA"]) / "sensors" / "sp_sw_har" / "smartphone_exec01-06.tar.gz")
     partition = by_subject(sensors.examples.labels, sensors.subjects)
-    assert partition.histograms.shape == (23, 5)
-    assert (partition.histograms > 0).all()
+    assert len(partition) == 23
+    assert all(set(sensors.examples.labels[own]) == set(range(5)) for own in partition)
     gravity = np.linalg.norm(sensors.examples.images[:, 0, :3], axis=1).mean()
     assert gravity == pytest.approx(1.0, abs=0.1)

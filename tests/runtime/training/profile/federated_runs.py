@@ -17,7 +17,7 @@ from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.aggregation.update import Update, Vector
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.data.partition import dirichlet, examples_of
+from drlctl.runtime.training.data.partition import dirichlet
 from drlctl.runtime.training.profile.recording import Recording
 
 LEARNING_RATE, BATCH_SIZE = 0.05, 16
@@ -51,7 +51,7 @@ def record_run(tau: int, num_rounds: int, *, seed: int = 0, num_clients: int = 8
     """Run FedAvg with tau local steps per round."""
     examples = scans("train")
     partition = dirichlet(examples.labels, num_clients, 0.5, np.random.default_rng(seed))
-    parts = [examples_of(examples, partition, client) for client in range(num_clients)]
+    parts = [Examples(images=examples.images[own], labels=examples.labels[own]) for own in partition]
     specs = [LocalSpec(learning_rate=LEARNING_RATE, batch_size=BATCH_SIZE, seed=100 * seed + client) for client in range(num_clients)]
     trainers = [LocalTrainer(network(hidden_size), part, spec) for part, spec in zip(parts, specs, strict=True)]
     aggregator = find_aggregator("fedavg")
