@@ -21,8 +21,8 @@ from drlctl.runtime.artifacts.examples import Examples, load_examples
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.codecs import CODECS
-from drlctl.runtime.transport.codecs.measuring import CodecCost, correct_after_codec, measure_codec
-from drlctl.runtime.transport.codecs.payload import IDENTITY
+from drlctl.runtime.transport.codecs.measuring import CodecCost, measure_codec
+from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 
 LOSSLESS = [name for name in CODECS if name.startswith(IDENTITY)]
 """The codecs to compare on integer tensors, which lossy codecs do not change."""
@@ -48,16 +48,16 @@ def lines(engine: Engine, variant: str, cut: int, examples: Examples) -> Iterato
     last = len(engine.manifest.exit_ends) - 1
     samples = [engine.run(variant, 0, cut, None, [image]) if cut else [image] for image in examples.images]
 
-    def is_correct(index: int, tensors: list[np.ndarray]) -> bool:
-        (logits,) = engine.run(variant, cut, engine.manifest.num_stages, last, tensors)
-        return bool(logits.argmax() == examples.labels[index])
+    def accuracy(codec: str) -> float:
+        answers = [engine.run(variant, cut, engine.manifest.num_stages, last, unpack(pack(sample, codec)).tensors) for sample in samples]
+        return float(np.mean([logits.argmax() == label for (logits,), label in zip(answers, examples.labels, strict=True)]))
 
-    reference = correct_after_codec(IDENTITY, samples, is_correct).mean()
+    reference = accuracy(IDENTITY)
     zeros = np.mean([np.mean(tensor == 0) for sample in samples for tensor in sample])
     dtypes = "+".join(sorted({tensor.dtype.name for tensor in samples[0]}))
     for codec in CODECS if "float" in dtypes else LOSSLESS:
         cost = measure_codec(codec, samples)
-        points = 100.0 * (correct_after_codec(codec, samples, is_correct).mean() - reference)
+        points = 100.0 * (accuracy(codec) - reference)
         yield f"{variant:8}{cut:4}{dtypes:>9}{zeros:7.0%}{cost.raw_bytes.mean():8.0f}  {codec:14}" + columns(cost, points)
 
 

@@ -20,19 +20,18 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.models.datasets.splitting import SplitSpec
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import trial_session
-from drlctl.runtime.models.learn.compression import FORMS, Trained
+from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.exits import add_exits, find_places
-from drlctl.runtime.models.learn.train import exit_logits, seeded, train_network
+from drlctl.runtime.models.learn.train import seeded, train_network
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
 from drlctl.runtime.models.spec.zoo import FitSpec
 
 CHANNELS = 24
-FIT = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
+FIT = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1, flip=True)
 EXIT_WEIGHTS = (0.3, 0.6, 1.0)
 MAX_LOSSES = (0.0, 0.005, 0.01)
 
@@ -81,7 +80,14 @@ def measure(model: onnx.ModelProto, test: Examples) -> tuple[list[float], float]
     return correct.mean(axis=0).tolist(), float(np.median(seconds))
 
 
-def report_exits(trained: Trained, exit_costs: list[float], validation: Examples, test: Examples) -> None:
+def exit_logits(network: nn.Module, images: np.ndarray) -> np.ndarray:
+    """The logits of all exits, float32 [E, N, num_classes], for images uint8 [N, 1, C, H, W]."""
+    with torch.inference_mode():
+        parts = [torch.stack(network.eval()(batch)) for batch in torch.split(torch.from_numpy(images[:, 0]), 250)]
+    return torch.cat(parts, dim=1).numpy()
+
+
+def report_exits(trained: TrainedNetwork, exit_costs: list[float], validation: Examples, test: Examples) -> None:
     """Calibrate confidence thresholds on the validation split and print accuracy and compute on the test split.
 
     `exit_costs`: share of the full network's FLOPs up to each early exit.
@@ -102,7 +108,7 @@ def report_exits(trained: Trained, exit_costs: list[float], validation: Examples
         )
 
 
-def report_form(name: str, network: nn.Module, trained: Trained, test: Examples, out: Path) -> dict[str, list[float]]:
+def report_form(name: str, network: nn.Module, trained: TrainedNetwork, test: Examples, out: Path) -> dict[str, list[float]]:
     """Export and measure all variants of one network.  Returns variant -> test accuracy of each exit."""
     graph = export(network, trained.example)
     print(f"{name}: {count_parameters(network)} parameters, {count_flops(network, trained.example)} FLOPs", flush=True)
@@ -120,22 +126,23 @@ def report_form(name: str, network: nn.Module, trained: Trained, test: Examples,
 def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
     """Returns compression method -> variant -> test accuracy of each exit."""
     out.mkdir(parents=True, exist_ok=True)
-    dataset = load_dataset(source, SplitSpec(validation_fraction=0.05))
+    dataset = load_dataset(source)
     train, validation, test = (dataset.splits[split] for split in ("train", "validation", "test"))
     example = torch.from_numpy(train.images[0])
 
     def factory(width: float) -> nn.Module:
-        network = add_exits(plain(width, len(dataset.classes)), example, at=2)
+        network = add_exits(plain(width, len(dataset.classes)), example, 2)
         return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch declares no such overload
 
     with seeded(FIT.seed):
         network = factory(1.0)
     exit_costs = [place.compute_fraction for place in find_places(plain(1.0, len(dataset.classes)), example)[-2:]]
-    trained = Trained(network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS, flip=True)
+    trained = TrainedNetwork(network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS)
     started_at_s = time.perf_counter()
-    train_network(network, train, FIT, exit_weights=EXIT_WEIGHTS, flip=True)
+    with seeded(FIT.seed):
+        train_network(network, train, FIT, exit_weights=EXIT_WEIGHTS)
     report_exits(trained, exit_costs, validation, test)
-    found = {}
+    found = {"dense": report_form("dense", network, trained, test, out)}
     for name, form in FORMS.items():
         smaller = form(trained, None)
         print(f"-- {name} after {time.perf_counter() - started_at_s:.0f} s", flush=True)

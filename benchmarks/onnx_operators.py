@@ -24,7 +24,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.spec.options import ModelOptions
 
 
 class Verdict(NamedTuple):
@@ -53,7 +53,7 @@ def judge(test: Any, folder: Path) -> Verdict:
     onnx.save(test.model, folder / "test.onnx")
     np.savez(folder / "example.npz", allow_pickle=False, **dict(zip(names, inputs, strict=True)))
     try:
-        engine = Engine(build_spec(add_spec(str(folder / "test.onnx"), AddOptions(example=str(folder / "example.npz"))), folder))
+        engine = Engine(build_spec(add_spec(str(folder / "test.onnx"), ModelOptions(example=str(folder / "example.npz"))), folder))
         end = engine.manifest.num_stages
         answers = [engine.run("fp32", 0, end, 0, fresh())]
         answers += [engine.run("fp32", cut, end, 0, engine.run("fp32", 0, cut, None, fresh())) for cut in range(1, end)]

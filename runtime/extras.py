@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
 
 from drlctl.runtime.errors import MissingExtra
@@ -17,6 +19,15 @@ EXTRAS = {
     "ray": ("ray",),
 }
 """Extra -> the packages it installs, by import name."""
+
+
+@contextmanager
+def needs_extra(extra: str, purpose: str) -> Iterator[None]:
+    """Raise MissingExtra if an import in the `with` block does not find its package."""
+    try:
+        yield
+    except ModuleNotFoundError as exc:
+        raise missing_extra(purpose, extra) from exc
 
 
 def installed(extra: str) -> bool:

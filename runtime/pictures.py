@@ -69,14 +69,14 @@ def check_size(what: object, num_bytes: int) -> None:
         raise InvalidDataset(f"{what} has {num_bytes} bytes of pictures, at most {MAX_BYTES} are allowed; use fewer or smaller pictures")
 
 
-def find_pictures(folder: Path) -> list[Path]:
-    """Sorted picture files directly in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
-    return [file for file in visible(folder) if file.suffix.lower() in SUFFIXES and file.is_file()]
+def find_pictures(folder: Path, pattern: str = "*") -> list[Path]:
+    """Sorted picture files in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
+    return [file for file in visible(folder, pattern) if file.suffix.lower() in SUFFIXES and file.is_file()]
 
 
 def find_all_pictures(folder: Path) -> list[Path]:
     """Sorted picture files in a folder and below.  Raises InvalidDataset if there are none."""
-    found = [file for file in visible(folder, "**/*") if file.suffix.lower() in SUFFIXES and file.is_file()]
+    found = find_pictures(folder, "**/*")
     if not found:
         raise InvalidDataset(f"{folder} has no pictures, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
     return found

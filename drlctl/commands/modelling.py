@@ -1,90 +1,211 @@
-"""`drlctl models build | exits | compress`: the user's own models."""
+"""`drlctl models add | build | compress`: the user's own models."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
 from drlctl.commands.options import JsonOption, WideOption, split_names
 from drlctl.console.completion import complete_model
+from drlctl.runtime.errors import InvalidConfig
 
-if TYPE_CHECKING:
-    from drlctl.workflows.modelling.building import Built, VariantReport
-
-TargetArgument = Annotated[
-    str,
-    typer.Argument(
-        help="An architecture of the zoo, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
-    ),
+NameOption = Annotated[
+    str, typer.Option(help="Name of the model in scenarios and commands [default: a trained network's own, else ARCHITECTURE@FOLDER].")
 ]
-NameOption = Annotated[str, typer.Option(help="Name of the model in scenarios and commands [default: ARCHITECTURE@FOLDER].")]
-EpochsOption = Annotated[int | None, typer.Option(min=1, show_default=False, help="Epochs of training [default: the architecture's].")]
-FlipOption = Annotated[bool, typer.Option("--flip", help="Train on mirrored pictures too, for photographs but not for digits.")]
-VariantsOption = Annotated[
-    str, typer.Option(help="Variants to build, such as fp32,int8,pruned+int8; an unknown name lists all [default: fp32].")
+WeightsOption = Annotated[
+    str, typer.Option(help="Parameters of the factory's network: safetensors, or a state dict of torch.save [default: none].")
 ]
 ResizeOption = Annotated[
-    int,
-    typer.Option(
-        min=0,
-        show_default=False,
-        help="Shorter side of pictures before the crop at the centre [default: the input's; with --weights 8/7 of it].",
-    ),
+    int | None,
+    typer.Option(min=1, help="Shorter side of pictures before the crop [default: as published, else the input's; 8/7 of it to fine-tune]."),
 ]
 MeanOption = Annotated[
     str, typer.Option(help="Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0 for grey].")
 ]
 StdOption = Annotated[str, typer.Option(help="Standard deviation of each channel [default: as published, else ImageNet's; 1 for grey].")]
+VariantsOption = Annotated[
+    str,
+    typer.Option(
+        help="Variants, such as fp32,int8,pruned+int8; an unknown name lists all [default: fp32; `add` also makes int8 if it is likely to"
+        " pay]."
+    ),
+]
+
+
+def _setting(text: str, *names: str, **limits: float) -> Any:
+    """An option whose default comes from the model's configuration, or is assumed."""
+    return typer.Option(*names, help=f"{text} [default: as published or assumed].", show_default=False, **limits)  # type: ignore[arg-type]
+
+
+def add_command(
+    target: Annotated[
+        str,
+        typer.Argument(
+            help="An ONNX file, hf://OWNER/NAME for the Hugging Face hub, a built model's folder, or package.module:factory; the current"
+            " folder is searched too."
+        ),
+    ],
+    data: Annotated[
+        str,
+        typer.Option(
+            help="Labelled data: pictures or WAV files in one folder per class, or arrays in a file of numpy.savez. The accuracy is"
+            " measured [default: none]."
+        ),
+    ] = "",
+    unlabelled: Annotated[
+        str,
+        typer.Option(
+            help="Data without labels: a folder of pictures or WAV files, or arrays in a file of numpy.savez. Agreement with the untouched"
+            " model is measured [default: none]."
+        ),
+    ] = "",
+    example: Annotated[
+        str, typer.Option(help="One or more inputs, a file of numpy.savez or numpy.save: only cuts and times are found [default: none].")
+    ] = "",
+    shape: Annotated[
+        str,
+        typer.Option(
+            "--input",
+            help="Shape of a typical input, batch first; several like 1x16,mask=1x16:int64 [default: that of the data or the ONNX file;"
+            " 1x3x224x224 for pictures].",
+        ),
+    ] = "",
+    dtype: Annotated[str, typer.Option(help="Data type of a factory's first input: float32, int64, ...")] = "float32",
+    weights: WeightsOption = "",
+    fit: Annotated[str | None, _setting("How pictures get the input's size: crop, stretch, letterbox, or pad (right and below)")] = None,
+    resize: ResizeOption = None,
+    padding: Annotated[int | None, _setting("Grey level of the padding", min=0, max=255)] = None,
+    interpolation: Annotated[str | None, _setting("Pillow's nearest, bilinear, bicubic or lanczos; or opencv for cv2.resize")] = None,
+    bgr: Annotated[bool | None, _setting("Order of the colours: blue first, as in OpenCV, or red first", "--bgr/--rgb")] = None,
+    scale: Annotated[float | None, _setting("Factor on levels of 0..255 before --mean and --std; mostly 1/255, or 1")] = None,
+    mean: MeanOption = "",
+    std: StdOption = "",
+    sampling_rate: Annotated[int | None, _setting("Samples per second of the sounds that the network takes", min=1)] = None,
+    standardise: Annotated[bool | None, _setting("Give each sound the mean 0 and the variance 1", "--standardise/--no-standardise")] = None,
+    answer: Annotated[str | None, _setting("Kind of answer: class, labels (several), boxes, map, sequence, embedding or tensors")] = None,
+    output: Annotated[str | None, _setting("Name of the output that has the answer; for boxes several, like scores,boxes")] = None,
+    scores: Annotated[str | None, _setting("What a classifier returns: logits or probabilities")] = None,
+    classes: Annotated[Path | None, _setting("Text file with the names of the classes, one per line")] = None,
+    boxes: Annotated[
+        str | None, _setting("Layout of a detector's outputs: yolov5, yolov8, yolox, rows, detr, rt-detr, ssd, tensorflow or torchvision")
+    ] = None,
+    min_confidence: Annotated[float | None, _setting("Less likely objects are left out", min=0, max=1)] = None,
+    max_overlap: Annotated[float | None, _setting("Largest IoU of two objects of a class", min=0, max=1)] = None,
+    exits: Annotated[bool, typer.Option("--exits", help="The outputs are early exits and the last one, the shallowest first.")] = False,
+    variants: VariantsOption = "",
+    epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,
+    name: NameOption = "",
+    wide: WideOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Add your own trained network.
+
+    The network is cut into stages, quantised and measured, but not trained.  At every cut, its outputs are compared with those of your
+    untouched model.  Preprocessing and the meaning of the outputs come from the options, else from the model's configuration and
+    metadata, else they are assumed.  The command prints each setting with its origin.
+    """
+    from drlctl.commands import model_text
+    from drlctl.console.output import ProgressLine, print_json
+    from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
+    from drlctl.runtime.models.spec.settings import Settings
+    from drlctl.workflows.modelling.building import add_model
+
+    first, further = parse_inputs(shape, dtype) if shape else (None, {})
+    settings = Settings(
+        fit=fit,
+        resize=resize,
+        padding=padding,
+        interpolation=interpolation,
+        colours={True: "bgr", False: "rgb", None: None}[bgr],
+        scale=scale,
+        mean=_numbers("--mean", mean),
+        std=_numbers("--std", std),
+        sampling_rate_hz=sampling_rate,
+        standardise=standardise,
+        answer=answer,
+        output=output,
+        scores=scores,
+        classes=_read_classes(classes) if classes is not None else None,
+        boxes=boxes,
+        min_confidence=min_confidence,
+        max_overlap=max_overlap,
+    )
+    options = ModelOptions(
+        name=name,
+        weights=weights,
+        data=data,
+        unlabelled=unlabelled,
+        example=example,
+        settings=settings,
+        has_exits=exits,
+        shape=first.shape if first else (),
+        further_inputs=further,
+        dtype=dtype,
+        variants=split_names(variants),
+        epochs=epochs,
+    )
+    with ProgressLine() as progress:
+        built = add_model(target, options, progress)
+    if as_json:
+        print_json(built)
+    else:
+        model_text.print_added(built, wide, is_unlabelled=bool(unlabelled))
 
 
 def build_command(
-    target: TargetArgument,
+    target: Annotated[
+        str,
+        typer.Argument(
+            help="An architecture of the zoo, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
+        ),
+    ],
     data: Annotated[
         str, typer.Option(help="Training data: a folder of IDX files, CIFAR batches or pictures, or digits [default: the zoo model's own].")
     ] = "",
-    weights: Annotated[
-        str,
-        typer.Option(
-            help="Parameters of a pretrained network, as for `models add`. It gets a new last layer for your classes [default: none]."
-        ),
-    ] = "",
+    weights: WeightsOption = "",
     freeze: Annotated[
         float | None,
         typer.Option(
             min=0, max=1, show_default=False, help="Share of the pretrained network, from its input on, that is not trained [default: 0.5]."
         ),
     ] = None,
-    exits: Annotated[int, typer.Option(min=0, help="Number of early exits to add.")] = 0,
+    exits: Annotated[int, typer.Option(min=0, help="Number of early exits to add, spread evenly over the operations.")] = 0,
     shape: Annotated[
         str,
         typer.Option("--input", help="Shape of the input, batch first, to which pictures are resized [default: the architecture's]."),
     ] = "",
-    resize: ResizeOption = 0,
+    resize: ResizeOption = None,
     mean: MeanOption = "",
     std: StdOption = "",
     name: NameOption = "",
-    epochs: EpochsOption = None,
+    epochs: Annotated[int | None, typer.Option(min=1, show_default=False, help="Epochs of training [default: the architecture's].")] = None,
     variants: VariantsOption = "",
-    flip: FlipOption = False,
+    flip: Annotated[bool, typer.Option("--flip", help="Train on mirrored pictures too, for photographs but not for digits.")] = False,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Build a model, on your own data if you like.
 
-    The network is trained, compressed, cut into stages and measured.  Without --data a model of the zoo is built as it is.
+    The network is trained, compressed, cut into stages and measured.  Without --data a model of the zoo is built as it is.  With --weights,
+    the network is fine-tuned with a new last layer for your classes.
+
+    With --exits, a request leaves at the first exit whose answer is confident enough.  The thresholds are calibrated on the validation
+    split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
     """
+    from drlctl.commands import model_text
     from drlctl.console.output import ProgressLine, print_json
-    from drlctl.runtime.errors import InvalidConfig
-    from drlctl.runtime.models.spec.variant_names import BuildOptions
+    from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
+    from drlctl.runtime.models.spec.settings import Settings
     from drlctl.workflows.modelling.building import build_model
-    from drlctl.workflows.modelling.models import parse_inputs
 
     first, further = parse_inputs(shape, "uint8") if shape else (None, {})
     if further:
         raise InvalidConfig("--input must be one shape, like 1x3x224x224, because only a network with one input can be trained here")
-    options = BuildOptions(
+    options = ModelOptions(
         name=name,
+        data=data,
         epochs=epochs or 0,
         variants=split_names(variants),
         flip=flip,
@@ -92,68 +213,14 @@ def build_command(
         weights=weights,
         freeze=freeze,
         shape=first.shape if first else (),
-        resize=resize,
-        mean=parse_numbers("--mean", mean),
-        std=parse_numbers("--std", std),
+        settings=Settings(resize=resize, mean=_numbers("--mean", mean), std=_numbers("--std", std)),
     )
     with ProgressLine() as progress:
-        built = build_model(target, data, options, progress)
+        built = build_model(target, options, progress)
     if as_json:
         print_json(built)
     else:
-        print_heading(built)
-        print_variants(built, wide)
-
-
-def describe_answer(kind: str) -> str:
-    """The condition under which a variant's answer is right."""
-    from drlctl.runtime.artifacts.reading import CLASS
-    from drlctl.runtime.inference.quality import KINDS
-
-    if kind == CLASS:
-        return "an answer is right if it is the class that the untouched model finds"
-    return f"an answer ({kind}) is right if its score, {KINDS[kind].measure}, is at least {KINDS[kind].right_from:g}"
-
-
-def parse_numbers(option: str, text: str) -> tuple[float, ...]:
-    """The numbers of an option, which have commas between them.  Raises InvalidConfig."""
-    from drlctl.runtime.errors import InvalidConfig
-
-    try:
-        return tuple(float(part) for part in text.split(",") if part)
-    except ValueError as exc:
-        raise InvalidConfig(f"{option} must be numbers with commas between them, like 0.485,0.456,0.406; got {text!r}") from exc
-
-
-def exits_command(
-    target: TargetArgument,
-    at: Annotated[int, typer.Option(min=1, help="Number of early exits, spread evenly over the operations.")],
-    data: Annotated[str, typer.Option(help="Training data: a folder of IDX files, CIFAR batches or pictures, or digits.")] = "digits",
-    name: NameOption = "",
-    epochs: EpochsOption = None,
-    variants: VariantsOption = "",
-    flip: FlipOption = False,
-    wide: WideOption = False,
-    as_json: JsonOption = False,
-) -> None:
-    """Add early exits to a network that has one exit.
-
-    All exits are trained jointly.  A request leaves at the first exit whose answer is confident enough.  The thresholds are calibrated on
-    the validation split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
-    """
-    from drlctl.console.output import ProgressLine, print_json
-    from drlctl.runtime.models.spec.variant_names import BuildOptions
-    from drlctl.workflows.modelling.building import build_model
-
-    options = BuildOptions(name=name, epochs=epochs or 0, variants=split_names(variants), flip=flip, num_exits=at)
-    with ProgressLine() as progress:
-        built = build_model(target, data, options, progress)
-    if as_json:
-        print_json(built)
-        return
-    print_heading(built)
-    for variant, report in built.variants.items():
-        _print_exits(variant, report, built.exit_ends, wide)
+        model_text.print_built(built, wide, with_exits=exits > 0)
 
 
 def compress_command(
@@ -170,6 +237,7 @@ def compress_command(
 
     The output compares all variants of the model.
     """
+    from drlctl.commands import model_text
     from drlctl.console.output import ProgressLine, print_json
     from drlctl.workflows.modelling.building import compress_model
 
@@ -177,81 +245,24 @@ def compress_command(
         before, after = compress_model(model, variant, flops, name, progress)
     if as_json:
         print_json({"before": before, "after": after})
-        return
-    print_heading(after)
-    print_variants(after, wide)
-    _print_stages(after, wide)
+    else:
+        model_text.print_compressed(after, wide)
 
 
-def print_heading(built: Built) -> None:
-    """Print the name, stages, version and folder of a model."""
-    from drlctl.console.output import print_text
-
-    *early, num_stages = built.exit_ends
-    stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
-    exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
-    print_text(f"{built.name}: {stages}{exits}; version {built.version}")
-    print_text(built.directory)
-    print_text()
+def _numbers(option: str, text: str) -> tuple[float, ...] | None:
+    """The numbers of an option, which have commas between them; None if there are none.  Raises InvalidConfig."""
+    try:
+        return tuple(float(part) for part in text.split(",") if part) or None
+    except ValueError as exc:
+        raise InvalidConfig(f"{option} must be numbers with commas between them, like 0.485,0.456,0.406; got {text!r}") from exc
 
 
-def print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
-    """Print a table of the variants.  `quality`: the title of their share of right answers."""
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
-    from drlctl.runtime.artifacts.reading import CLASS
-
-    scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
-    rows = tuple(_row(variant, report, scored=scored) for variant, report in built.variants.items())
-    loaded = all(report.loaded_bytes is not None for report in built.variants.values())
-    header = (
-        *("variant", quality, *(["mean score"] if scored else [])),
-        *("difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
-    )
-    print_grid(Grid(header=header, rows=rows), wide=wide)
-
-
-def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...]:
-    whole_s = sum(report.stage_reference_s) + report.head_reference_s[-1]
-    return (
-        variant,
-        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy) or "-",
-        *([" ".join(f"{score:.3f}" for score in report.mean_score)] if scored else []),
-        "-" if report.largest_difference is None else f"{report.largest_difference:.2g}",
-        f"{whole_s * 1e3:.3f}",
-        f"{report.num_parameters:,}",
-        f"{report.flops / 1e6:.2f}",
-        f"{report.stored_bytes / 1e3:,.0f}",
-        *([f"{report.loaded_bytes / 1e6:.1f}"] if report.loaded_bytes is not None else []),
-    )
-
-
-def _print_stages(built: Built, wide: bool) -> None:
-    from drlctl.console.output import print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
-
-    print_text()
-    print_text("ms of each stage")
-    stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
-    rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
-    print_grid(Grid(header=("variant", *stages), rows=rows), wide=wide)
-
-
-def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
-    from drlctl.console.output import print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
-    from drlctl.experiments.results.metrics import saving_text
-
-    print_text(f"variant {variant}")
-    sure = report.confidence
-    thresholds = [f"{threshold:.4f}" for threshold in sure.thresholds] if sure else []
-    shares = [f"{share:.1%}" for share in sure.shares] if sure else ["100.0%"]
-    cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
-    rows = tuple((str(exit), str(end), f"{right:.1%}", below, share) for exit, (end, right, below, share) in enumerate(cells))
-    header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
-    print_grid(Grid(header=header, rows=rows), wide=wide)
-    if sure:
-        print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {saving_text(sure.saved_fraction, 'the time')}")
-    print_text()
+def _read_classes(path: Path) -> tuple[str, ...]:
+    """The lines of a file.  An empty one between others keeps its place, under its number."""
+    try:
+        lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
+    except (OSError, UnicodeDecodeError) as exc:
+        raise InvalidConfig(f"cannot read the names of classes from {path}: {exc}") from exc
+    if not lines:
+        raise InvalidConfig(f"{path} must have the name of a class in each line, but is empty")
+    return tuple(line.strip() or str(number) for number, line in enumerate(lines))

@@ -76,7 +76,7 @@ def command(
 
 def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
-    from drlctl.commands.models import print_difficulty
+    from drlctl.commands.model_text import print_difficulty
     from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.experiments.output.report import Grid
     from drlctl.experiments.output.terminal import print_grid

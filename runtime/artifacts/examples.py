@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -43,6 +43,10 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
     def has_labels(self) -> bool:
         """Whether the right answers are known; those of random inputs are not."""
         return _are_known(self.labels)
+
+    def rows(self, index: np.ndarray | slice) -> Examples:
+        """Some of the examples."""
+        return Examples(images=self.images[index], labels=self.labels[index], further=tuple(each[index] for each in self.further))
 
     def inputs(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as the network needs them."""
@@ -119,20 +123,22 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
         np.savez_compressed(file, allow_pickle=False, **arrays)
 
 
-def draw_examples(spec: TensorSpec, num: int, rng: np.random.Generator, further: Sequence[TensorSpec] = ()) -> Examples:
-    """Random inputs for a model without data: floats are standard normal, bytes uniform between 0 and the largest value.
+def draw_examples(specs: Iterable[TensorSpec], num: int, rng: np.random.Generator) -> Examples:
+    """`num` random requests for a model without data.  `specs`: all its inputs."""
+    first, *further = (np.stack([random_tensor(spec, rng) for _ in range(num)]) for spec in specs)
+    return Examples(images=first, labels=np.full(num, -1, dtype=np.int64), further=tuple(further))
 
-    Larger integers are 0 or 1, because they may be indices, for example of tokens.  `further`: the other inputs of a model with several.
+
+def random_tensor(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
+    """A random tensor with this shape and dtype: floats are standard normal, bytes uniform.
+
+    Larger integers are 0 or 1, because they may be indices, for example of tokens.
     """
-    images = _draw(spec, num, rng)
-    return Examples(images=images, labels=np.full(num, -1, dtype=np.int64), further=tuple(_draw(each, num, rng) for each in further))
-
-
-def _draw(spec: TensorSpec, num: int, rng: np.random.Generator) -> np.ndarray:
-    shape, dtype = (num, *spec.shape), np.dtype(spec.dtype)
-    highest = 1 if dtype.itemsize > 1 or dtype.kind == "b" else np.iinfo(dtype).max
-    drawn = rng.normal(size=shape) if dtype.kind == "f" else rng.integers(0, highest + 1, shape)
-    return drawn.astype(dtype)
+    dtype = np.dtype(spec.dtype)
+    if dtype.kind == "f":
+        return np.asarray(rng.standard_normal(spec.shape), dtype)
+    lowest, highest = (0, 1) if dtype.itemsize > 1 or dtype.kind == "b" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+    return np.asarray(rng.integers(lowest, highest, size=spec.shape, endpoint=True), dtype)
 
 
 @contextmanager
@@ -159,8 +165,7 @@ MAX_SAMPLE = 1000
 def load_sample(directory: Path, split: str) -> Examples:
     """The sample of a split, at most MAX_SAMPLE examples. Raises UnknownModel like `load_examples`."""
     every = load_examples(directory, split)
-    chosen = sample_indices(len(every.labels))
-    return Examples(images=every.images[chosen], labels=every.labels[chosen], further=tuple(each[chosen] for each in every.further))
+    return every.rows(sample_indices(len(every.labels)))
 
 
 def load_sample_results(directory: Path, split: str, variant: str) -> ExitResults:
@@ -175,6 +180,6 @@ def load_sample_results(directory: Path, split: str, variant: str) -> ExitResult
     return ExitResults(correct=every.correct[:, chosen], entropies=every.entropies[:, chosen])
 
 
-def sample_indices(count: int) -> np.ndarray:
-    """Increasing indices, int64 [min(count, MAX_SAMPLE)], evenly spread, so that data sorted by class stay balanced."""
-    return np.linspace(0, count - 1, min(count, MAX_SAMPLE)).round().astype(np.int64)
+def sample_indices(count: int, most: int = MAX_SAMPLE) -> np.ndarray:
+    """Increasing indices, int64 [min(count, most)], evenly spread, so that data sorted by class stay balanced."""
+    return np.linspace(0, count - 1, min(count, most)).round().astype(np.int64)

@@ -30,7 +30,7 @@ LEFT_BEHIND_S = 3600.0
 """Older temporary files are left over from interrupted writes."""
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class FilePart(msgspec.Struct, frozen=True, kw_only=True):
     """A part of a file, and the size of the whole file."""
 
     data: bytes
@@ -72,14 +72,14 @@ class ArtifactStore:
                 _remove(path)
         return None
 
-    def read_part(self, sha256: str, offset: int, num_bytes: int) -> Part | None:
+    def read_part(self, sha256: str, offset: int, num_bytes: int) -> FilePart | None:
         """At most `num_bytes` bytes from `offset` on; None if the file is missing.
 
         Only the first part verifies the file, because receivers verify it after the last part.
         """
         if offset == 0:
             whole = self.read(sha256)
-            return None if whole is None else Part(data=whole[:num_bytes], num_bytes=len(whole))
+            return None if whole is None else FilePart(data=whole[:num_bytes], num_bytes=len(whole))
         for path in self._places(sha256):
             try:
                 with path.open("rb") as file:
@@ -89,7 +89,7 @@ class ArtifactStore:
             except OSError:
                 continue
             self._touch(path)
-            return Part(data=data, num_bytes=size)
+            return FilePart(data=data, num_bytes=size)
         return None
 
     # ------------------------------------------------------------ keeping
@@ -121,10 +121,6 @@ class ArtifactStore:
         """Allow the eviction of the holder's files. Safe to call twice."""
         with self._lock:
             self._held.pop(holder, None)
-
-    def kept_bytes(self) -> int:
-        """Total size of the fetched files."""
-        return sum(size for _, size, _ in self._kept())
 
     # ------------------------------------------------------------ details
 

@@ -81,12 +81,6 @@ def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
     return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
 
 
-def shares_joules(power: RadioPower, transmissions: Iterable[Transmission]) -> list[float]:
-    """Marginal energy of each transmission. The sum equals that of `timeline`."""
-    radio = Radio(power)
-    return [radio.transmit(transmission) for transmission in transmissions]
-
-
 def timeline(power: RadioPower, transmissions: Iterable[Transmission]) -> list[Interval]:
     """All periods in which the radio is not idle, in order, with their energy. Includes the whole last tail."""
     states, intervals, free_at_s = power.radio_states, list[Interval](), IDLE_SINCE_EVER

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from functools import partial
+from timeit import timeit
 
 import numpy as np
 
@@ -32,15 +34,9 @@ def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int) -> floa
     sizes = sorted({min(1 << power, max_batch) for power in range(max_batch.bit_length() + 1)})
     rng = np.random.default_rng(0)
     rows = [random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
+    run_whole = partial(engine.run_batch, variant, 0, engine.manifest.num_stages, len(engine.manifest.exit_ends) - 1)
     rounds, began_s = list[list[float]](), time.perf_counter()
     while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):
-        rounds.append([_batch_s(engine, variant, rows[:size]) for size in sizes])
+        rounds.append([timeit(partial(run_whole, rows[:size]), number=1) for size in sizes])
     fastest_s = np.array(rounds[1:]).min(axis=0)  # the first round creates the session and warms it up
     return fixed_fraction(np.interp(np.arange(1, max_batch + 1), sizes, fastest_s).tolist())
-
-
-def _batch_s(engine: Engine, variant: str, rows: list[list[np.ndarray]]) -> float:
-    manifest = engine.manifest
-    started_at_s = time.perf_counter()
-    engine.run_batch(variant, 0, manifest.num_stages, len(manifest.exit_ends) - 1, rows)
-    return time.perf_counter() - started_at_s

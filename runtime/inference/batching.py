@@ -17,7 +17,6 @@ import numpy as np
 
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.messages.common import Fraction, NotNegative
 
 
@@ -80,18 +79,8 @@ def fixed_fraction(seconds: Sequence[float]) -> float:
     return min(1.0, max(0.0, share))
 
 
-def stack(requests: Sequence[Sequence[np.ndarray]], specs: Sequence[TensorSpec]) -> list[np.ndarray]:
-    """Convert the tensors of n requests, each [1, ...], to one tensor [n, ...] per tensor of the cut.
-
-    Row i belongs to request i. The tensors of a single request are returned without a copy.
-    Raises InvalidTensor without requests, or if a tensor does not match its specification.
-    """
-    if not requests:
-        raise InvalidTensor("expected at least one request, got none")
-    for tensors in requests:
-        _check(tensors, specs)
-    if len(requests) == 1:
-        return list(requests[0])
+def stack(requests: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
+    """Convert the tensors of n requests with equal shapes, each [1, ...], to tensors [n, ...].  Row i belongs to request i."""
     return [np.concatenate(column) for column in zip(*requests, strict=True)]
 
 
@@ -104,12 +93,3 @@ def unstack(tensors: Sequence[np.ndarray], num_rows: int) -> list[list[np.ndarra
         if tensor.ndim == 0 or tensor.shape[0] != num_rows:
             raise InvalidTensor(f"expected an output with {num_rows} rows, got shape {list(tensor.shape)}")
     return [[tensor[row : row + 1] for tensor in tensors] for row in range(num_rows)]
-
-
-def _check(tensors: Sequence[np.ndarray], specs: Sequence[TensorSpec]) -> None:
-    want = [(spec.shape, np.dtype(spec.dtype)) for spec in specs]
-    if any(not shape or shape[0] != 1 for shape, _ in want):
-        raise InvalidTensor(f"expected specifications with a first dimension of 1, got {[list(shape) for shape, _ in want]}")
-    if [(tensor.shape, tensor.dtype) for tensor in tensors] != want:
-        got = ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors) or "nothing"
-        raise InvalidTensor(f"expected rows of {', '.join(f'{dtype}{list(shape)}' for shape, dtype in want)}, got {got}")

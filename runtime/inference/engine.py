@@ -22,13 +22,14 @@ from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
+from drlctl.runtime.artifacts.examples import random_tensor
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, VariantInfo, load_manifest, read_stored, segment_key
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import CPU, with_cpu
-from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers, sample
+from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import spec_of
 
@@ -112,6 +113,13 @@ class Engine:
         not match the manifest.  Only a user's network takes NaN and infinity, which can stand for missing values.
         """
         return self._runner(variant, start, stop, exit).run(tensors)
+
+    def tensors_at_cuts(self, variant: str, inputs: Sequence[np.ndarray], last: int | None = None) -> list[list[np.ndarray]]:
+        """The tensors of one request at each cut from 0 to `last` (default: all).  Raises like `run`."""
+        cuts = [list(inputs)]
+        for stage in range(self.manifest.num_stages if last is None else last):
+            cuts.append(self.run(variant, stage, stage + 1, None, cuts[-1]))
+        return cuts
 
     def run_batch(
         self, variant: str, start: int, stop: int, exit: int | None, rows: Sequence[Sequence[np.ndarray]]
@@ -211,7 +219,7 @@ class _Runner:
         self._shapes = [spec.shape for spec in self._specs]
         self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
-        self._own = OwnInputs(manifest.own_inputs, manifest.pictures, self._specs) if start == 0 and manifest.own_inputs else None
+        self._own = OwnInputs(manifest) if start == 0 and manifest.own_inputs else None
         self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
 
     @property
@@ -226,9 +234,9 @@ class _Runner:
         return self._compute(tensors, is_typical=False, is_large=num_values > LARGE_FACTOR * sum(map(math.prod, self._shapes)))
 
     def run_batch(self, rows: Sequence[Sequence[np.ndarray]]) -> list[list[np.ndarray]]:
-        if not self._any_batch or not all(map(self._are_typical, rows)):
+        if len(rows) < 2 or not self._any_batch or not all(map(self._are_typical, rows)):
             return [self.run(row) for row in rows]
-        return unstack(self._compute(stack(rows, self._specs)), len(rows))
+        return unstack(self._compute(stack(rows)), len(rows))
 
     def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
         return [tensor.shape for tensor in tensors] == self._shapes and [tensor.dtype for tensor in tensors] == self._dtypes
@@ -271,7 +279,7 @@ class _Chain:
 
 def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list[np.ndarray]:
     """Tensors of a cut for a measurement: random ones, except those that have sizes or settings."""
-    tensors = [sample(spec, rng) for spec in info.cuts[cut]]
+    tensors = [random_tensor(spec, rng) for spec in info.cuts[cut]]
     for index, tensor in enumerate(tensors):
         if (values := info.parameters.get(f"{cut}/{index}")) is not None:
             tensor.flat[:] = values
@@ -281,6 +289,4 @@ def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list
 def _trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
     """Random inputs for the session of a segment."""
     tensors = random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
-    if cut > 0 or not manifest.own_inputs:
-        return tensors
-    return OwnInputs(manifest.own_inputs, manifest.pictures, manifest.inputs).convert(tensors)
+    return OwnInputs(manifest).convert(tensors) if cut == 0 and manifest.own_inputs else tensors

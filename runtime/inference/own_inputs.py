@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
 
 import numpy as np
 
@@ -11,18 +12,26 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.pictures import PictureSpec
 
 
+class HasOwnInputs(Protocol):
+    """The manifest or the specification of a user's network."""
+
+    @property
+    def own_inputs(self) -> Sequence[TensorType]: ...  # noqa: D102
+    @property
+    def pictures(self) -> PictureSpec | None: ...  # noqa: D102
+    @property
+    def input(self) -> TensorSpec: ...  # noqa: D102
+
+
 class OwnInputs:
-    """The conversion for one network.
+    """The conversion for one network."""
 
-    `types`: its inputs.  `pictures`: their preprocessing, or None.  `typical`: the tensors of cut 0, for pictures uint8 [1, C, H, W].
-    """
-
-    def __init__(self, types: Sequence[TensorType], pictures: PictureSpec | None, typical: Sequence[TensorSpec]) -> None:
-        self._types = types
-        self._pictures = pictures
-        self._pixels_shape = typical[0].shape[1:]
-        self._gain, self._offset = (pictures or PictureSpec()).affine()
-        self._is_channels_last = is_channels_last(types[0])
+    def __init__(self, model: HasOwnInputs) -> None:
+        self._types = model.own_inputs
+        self._pictures = model.pictures
+        self._pixels_shape = model.input.shape[1:]
+        self._gain, self._offset = (model.pictures or PictureSpec()).affine()
+        self._is_channels_last = is_channels_last(model.own_inputs[0])
 
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
         """Pictures uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""

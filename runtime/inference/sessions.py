@@ -22,7 +22,6 @@ import psutil
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import memory_limit_bytes
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
-from drlctl.runtime.messages import TensorSpec
 
 log = logging.getLogger(__name__)
 
@@ -188,18 +187,6 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
     log.info("%s takes %s", graph.name, ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items()))
     faster = [provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * times_s[CPU]]
     return (*sorted(faster, key=times_s.__getitem__), CPU)
-
-
-def sample(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
-    """A random tensor with this shape and dtype: floats are standard normal, bytes uniform.
-
-    Larger integers are 0 or 1, because they may be indices.
-    """
-    dtype = np.dtype(spec.dtype)
-    if dtype.kind == "f":
-        return np.asarray(rng.standard_normal(spec.shape), dtype)
-    lowest, highest = (0, 1) if dtype.itemsize > 1 or dtype.kind == "b" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
-    return np.asarray(rng.integers(lowest, highest, size=spec.shape, endpoint=True), dtype)
 
 
 def _trial_feed(session: ort.InferenceSession, graph: Graph) -> dict[str, np.ndarray]:

@@ -1,17 +1,18 @@
 """Find models, or build them.
 
-Nodes import this module and have no torch, onnx or scikit-learn.  So the builder is only imported if a model must be built.
+The code that builds is imported only if a model must be built, because that takes seconds, and torch may not be installed.
 """
 
 from __future__ import annotations
 
-import importlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
+from drlctl.runtime.models.recipes import RECIPES
 from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
 from drlctl.runtime.models.spec.identity import content_key, weights_key
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
@@ -23,7 +24,7 @@ def ensure_model(name: str, cache: Path | None = None, progress: Progress | None
 
     `cache`: a folder for all models; default: `cache_dir()` for the zoo's, and `models_dir()` for the user's own.
     `progress` is called with the name of a phase and the completed share, 0..1.  If several processes need the same model, one builds it
-    and the others wait.  Raises like `find_model`, and MissingExtra if the model must be built without the `train` extra.
+    and the others wait.  Raises like `find_model`, and MissingExtra if a PyTorch network must be built without the `train` extra.
     """
     directory = find_model(name, cache)
     if directory is not None:
@@ -58,28 +59,29 @@ def find_model(name: str, cache: Path | None = None) -> Path | None:
     directory = find_folder(name, cache)
     if directory is not None:
         return directory
-    spec = find_spec(name, cache)
-    if name not in ZOO:
-        return None
-    directory = _directory(cached_models(cache), spec)
-    return directory if is_whole(directory) else None
-
-
-def _directory(parent: Path, spec: ModelSpec) -> Path:
-    return folder_in(parent, spec.name, content_key(spec))
+    if name in ZOO:
+        directory = folder_in(cached_models(cache), name, content_key(ZOO[name]))
+        return directory if is_whole(directory) else None
+    if name not in RECIPES:  # the specification of a recipe needs its photographs
+        find_spec(name, cache)
+    return None
 
 
 def _ensure_in(parent: Path, spec: ModelSpec, cache: Path | None, progress: Progress | None) -> Path:
-    """The model's directory in `parent`.  Models with other variants or cuts use the same file of trained weights."""
-    directory = _directory(parent, spec)
-    trained = (cache or cache_dir()) / "trained" / f"{weights_key(spec)[:32]}.safetensors"
-    ensure_folder(directory, lambda unfinished: _builder()(spec, unfinished, trained, progress or silent))
+    directory = folder_in(parent, spec.name, content_key(spec))
+    ensure_folder(directory, partial(_write, spec, cache, progress or silent))
     return directory
 
 
-def _builder() -> Callable[[ModelSpec, Path, Path, Progress], None]:
-    try:
-        build: Callable[[ModelSpec, Path, Path, Progress], None] = importlib.import_module("drlctl.runtime.models.building.builder").build
-    except ModuleNotFoundError as exc:
-        raise missing_extra("building a model", "train") from exc
-    return build
+def _write(spec: ModelSpec, cache: Path | None, progress: Progress, directory: Path) -> None:
+    """Models with other variants or cuts use the same file of trained weights."""
+    if spec.graph is not None:
+        from drlctl.runtime.models.building import from_onnx
+
+        from_onnx.build(spec, Path(spec.graph), directory, progress)
+        return
+    with needs_extra("train", f"building {spec.name}"):
+        from drlctl.runtime.models.building import from_torch
+    if spec != ZOO.get(spec.name):  # the tests build those of the zoo
+        from_torch.check_buildable(spec)
+    from_torch.build(spec, directory, (cache or cache_dir()) / "trained" / f"{weights_key(spec)[:32]}.safetensors", progress)

@@ -25,6 +25,7 @@ from drlctl.runtime.inference.difficulty import (
 )
 from drlctl.runtime.inference.difficulty_fit import FittedExit, fit_exit
 from drlctl.runtime.inference.logistic import log_loss
+from drlctl.runtime.pictures import is_picture
 
 DIFFICULTY_NAME = "difficulty.safetensors"
 
@@ -41,13 +42,7 @@ class FittedDifficulty(NamedTuple):
 
 def supports_difficulty(manifest: Manifest) -> bool:
     """Whether difficulty can be predicted for a model: its input is a uint8 picture, and the quality of its answers is known."""
-    spec = manifest.input
-    return (
-        all(info.accuracy for info in manifest.variants.values())
-        and spec.dtype == "uint8"
-        and len(spec.shape) == 4
-        and spec.shape[1] in (1, 3)
-    )
+    return is_picture(manifest.input.shape, manifest.input.dtype) and all(info.accuracy for info in manifest.variants.values())
 
 
 def fit_difficulty(directory: Path) -> FittedDifficulty:

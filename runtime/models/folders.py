@@ -17,6 +17,8 @@ from drlctl.runtime.files import below, cache_dir, locked
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
 
 KEY_DIGITS = 16
+IMPORTED = "imported"
+"""The folder beside a user's models with the files that their specifications name."""
 
 
 def cached_models(cache: Path | None = None) -> Path:

@@ -8,16 +8,18 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidDataset
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import below, cache_dir, data_dir, locked
 from drlctl.runtime.models.added import hub
-from drlctl.runtime.models.spec.variant_names import BuildOptions
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     """How a model is built, as by `drlctl models build`."""
 
     architecture: str
-    options: BuildOptions
+    options: ModelOptions
     weights: str
     """Name of the file with pretrained weights, in the folder `weights` of the cache."""
     repository: str
@@ -26,6 +28,13 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     """Where the photographs can be in the folder of data sets: folders, or a .tar file."""
     source: str
     """Where users get the photographs."""
+
+    def spec(self) -> ModelSpec:
+        """The model's specification.  Raises MissingExtra, and like `photographs` and `weights_file`."""
+        with needs_extra("train", f"building {self.options.name}"):
+            from drlctl.runtime.models.added.training_spec import make_spec
+        photographs = self.photographs()  # before the weights, which are easier to get
+        return make_spec(self.architecture, msgspec.structs.replace(self.options, data=str(photographs), weights=str(self.weights_file())))
 
     def photographs(self) -> Path:
         """The folder with photographs, unpacked if necessary.  Raises InvalidDataset if there is none."""
@@ -68,16 +77,10 @@ def _unpacked(archive: Path, name: str) -> Path:
 RECIPES = {
     "grocery": Recipe(
         architecture="efficientnet-lite0",
-        options=BuildOptions(name="grocery", num_exits=2, variants=("fp32", "int8", "robust", "robust+int8", "narrow", "narrow+int8")),
+        options=ModelOptions(name="grocery", num_exits=2, variants=("fp32", "int8", "robust", "robust+int8", "narrow", "narrow+int8")),
         weights="efficientnet_lite0.safetensors",
         repository="timm/efficientnet_lite0.ra_in1k",
-        places=(
-            "GroceryStoreDataset",
-            "grocery",
-            "images/grocery/grocery.tar",
-            "grocery.tar",
-            "dataset",
-        ),
+        places=("GroceryStoreDataset", "grocery", "images/grocery/grocery.tar", "grocery.tar", "dataset"),
         source="https://github.com/marcusklasson/GroceryStoreDataset",
     ),
 }

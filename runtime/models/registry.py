@@ -9,7 +9,6 @@ A specification names code to import.  So it is no part of a model's folder, and
 
 from __future__ import annotations
 
-import importlib
 import logging
 import shutil
 from pathlib import Path
@@ -18,21 +17,19 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, unknown_name
-from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.files import models_dir, read_json, write_json
-from drlctl.runtime.models.folders import cached_models, check_whole, copy_folder, folders_of, is_whole
-from drlctl.runtime.models.recipes import RECIPES, Recipe
+from drlctl.runtime.models.folders import IMPORTED, cached_models, check_whole, copy_folder, folders_of, is_whole
+from drlctl.runtime.models.recipes import RECIPES
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
 log = logging.getLogger(__name__)
 
-IMPORTED = "imported"
 _SUFFIX = ".model.json"
 _CACHED_SUFFIX = ".spec.json"
 """Of specifications that an earlier drlctl left in the cache.  Their models are taken over at the first use."""
 
 
-class _Entry(msgspec.Struct, frozen=True, kw_only=True):
+class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     """The file of a name."""
 
     folder: str = ""
@@ -56,10 +53,10 @@ def find_folder(name: str, cache: Path | None = None) -> Path | None:
 def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     """The specification of a model.  One with a recipe is registered at the first use.
 
-    Raises UnknownModel for a name that is unknown or has none, and for a recipe the errors of `photographs` and `weights_file`.
+    Raises UnknownModel for a name that is unknown or has none, and for a recipe like `Recipe.spec`.
     """
     if name in RECIPES and _entry(name, cache) is None:
-        register(_from_recipe(RECIPES[name]), cache)
+        register(RECIPES[name].spec(), cache)
     spec = known_spec(name, cache)
     if spec is not None:
         return spec
@@ -76,21 +73,12 @@ def known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
     if name in ZOO:
         return ZOO[name]
     entry = _entry(name, cache)
+    if entry is None or not isinstance(entry.spec, dict):
+        return None
     try:
-        return msgspec.convert(entry.spec, ModelSpec) if entry is not None else None
+        return msgspec.convert({key: value for key, value in entry.spec.items() if value != ""}, ModelSpec)  # older files have "" for None
     except (msgspec.MsgspecError, InvalidConfig):
         return None
-
-
-def _from_recipe(recipe: Recipe) -> ModelSpec:
-    try:
-        make_spec = importlib.import_module("drlctl.runtime.models.added.training_spec").make_spec
-    except ModuleNotFoundError as exc:
-        raise missing_extra("building a model", "train") from exc
-    photographs = recipe.photographs()  # before the weights, which are easier to get
-    options = msgspec.structs.replace(recipe.options, weights=str(recipe.weights_file()))
-    spec: ModelSpec = make_spec(recipe.architecture, str(photographs), options)
-    return spec
 
 
 def names(cache: Path | None = None) -> list[str]:
@@ -106,7 +94,7 @@ def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = N
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
-    write_json(_path(spec.name, cache), _Entry(folder=folder.name if folder is not None else "", spec=spec))
+    write_json(_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec))
 
 
 def add_folder(source: Path, cache: Path | None = None) -> Path:
@@ -115,7 +103,7 @@ def add_folder(source: Path, cache: Path | None = None) -> Path:
     Raises UnknownModel like `copy_folder`.
     """
     folder = copy_folder(source, models_dir(cache))
-    write_json(_path(load_manifest(folder).model, cache), _Entry(folder=folder.name))
+    write_json(_path(load_manifest(folder).model, cache), _NameFile(folder=folder.name))
     return folder
 
 
@@ -143,15 +131,15 @@ def check_name(name: str) -> None:
         raise InvalidConfig(f"{name!r} is the name of a model that comes with drlctl; choose another one with --name")
 
 
-def _entry(name: str, cache: Path | None) -> _Entry | None:
+def _entry(name: str, cache: Path | None) -> _NameFile | None:
     if NAME_PATTERN.fullmatch(name) is None:
         return None
     if not _path(name, cache).is_file():
         return _take_over(name, cache) if _cached_path(name, cache).is_file() else None
-    return read_json(_path(name, cache), _Entry, "the entry of a model", error=UnknownModel, fix="add the model again")
+    return read_json(_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
 
 
-def _take_over(name: str, cache: Path | None) -> _Entry:
+def _take_over(name: str, cache: Path | None) -> _NameFile:
     """Copy a model that an earlier drlctl left in the cache.  That drlctl did not record which build the name means."""
     spec = read_json(_cached_path(name, cache), object, "a model's specification", error=UnknownModel, fix="add the model again")
     builds = [folder for folder in folders_of(cached_models(cache), name) if is_whole(folder)]
@@ -160,7 +148,7 @@ def _take_over(name: str, cache: Path | None) -> _Entry:
             f"an earlier drlctl left several versions of {name!r}; choose one with `drlctl models add FOLDER`."
             f" The newest is last: {', '.join(map(str, builds))}"
         )
-    entry = _Entry(folder=copy_folder(builds[-1], models_dir(cache)).name if builds else "", spec=spec)
+    entry = _NameFile(folder=copy_folder(builds[-1], models_dir(cache)).name if builds else "", spec=spec)
     write_json(_path(name, cache), entry)
     log.warning("an earlier drlctl built %s without comparing it with the untouched model; add it again to have that checked", name)
     return entry

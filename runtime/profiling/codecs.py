@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, load_sample
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
@@ -19,7 +20,7 @@ from drlctl.runtime.messages import TIERS, Decision, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.measuring import measure_codec
-from drlctl.runtime.transport.codecs.payload import pack, unpack
+from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import num_bytes, seal
 
 TIMED_EXAMPLES = 40
@@ -37,9 +38,9 @@ def profile_codecs(
     files = examples[SPLITS[0]].file_bytes() is not None
     cuts = {codec: [cut for cut in range(engine.manifest.num_stages + 1) if _applies(codec, cut, files=files)] for codec in codecs}
     correct = {split: _correct(engine, variant, cuts, part, measured.correct[split]) for split, part in examples.items()}
-    num_bytes = sum(sum(tensor.nbytes for tensor in tensors) for tensors in _activations(engine, variant, examples[SPLITS[0]].inputs(0)))
+    num_bytes = sum(sum(tensor.nbytes for tensor in tensors) for tensors in engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(0)))
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // num_bytes))
-    timed = [_activations(engine, variant, examples[SPLITS[0]].inputs(index)) for index in range(num_timed)]
+    timed = [engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(index)) for index in range(num_timed)]
     slower = slower_than_reference(engine, variant, measured)
     profiles = {}
     for codec in codecs:
@@ -47,7 +48,7 @@ def profile_codecs(
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
             cost = measure_codec(codec, samples)
-            sizes[cut] = _mean_bytes(engine, variant, codec, cut, samples)
+            sizes[cut] = round(float(np.mean([work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
             seconds[:, cut] = np.median(cost.encode_s), np.median(cost.decode_s)
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes),
@@ -63,27 +64,18 @@ def _applies(codec: str, cut: int, *, files: bool) -> bool:
     return cut == 0 if is_for_pictures(codec) else cut > 0 or not files
 
 
-def _activations(engine: Engine, variant: str, inputs: Tensors, last: int | None = None) -> list[Tensors]:
-    """For each cut from 0 to `last` (default: all), the tensors of one example."""
-    cuts = [inputs]
-    for stage in range(engine.manifest.num_stages if last is None else last):
-        cuts.append(engine.run(variant, stage, stage + 1, None, cuts[-1]))
-    return cuts
-
-
 def slower_than_reference(engine: Engine, variant: str, measured: VariantProfile) -> dict[str, float]:
     """Tier -> duration of the variant's stages there, relative to the host that built the model."""
     reference_s = sum(engine.manifest.variants[variant].stage_reference_s)
     return {tier: sum(measured.stage_s[tier]) / reference_s for tier in TIERS}
 
 
-def _mean_bytes(engine: Engine, variant: str, codec: str, cut: int, samples: Sequence[Tensors]) -> int:
-    """Mean size of a Work message at this cut, header included."""
-    manifest = engine.manifest
+def work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:
+    """Size of a Work message with the tensors of this cut, header included."""
     exit = len(manifest.exit_ends) - 1
     decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit, codec=codec)
     work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
-    return round(float(np.mean([num_bytes(seal(work, pack(sample, codec))) for sample in samples])))
+    return num_bytes(seal(work, pack(tensors, codec)))
 
 
 def _correct(
@@ -95,7 +87,7 @@ def _correct(
     last = max((cut for codec in lossy for cut in cuts[codec]), default=0)
 
     def answer_example(index: int) -> None:
-        activations = _activations(engine, variant, examples.inputs(index), last)
+        activations = engine.tensors_at_cuts(variant, examples.inputs(index), last)
         for codec in lossy:
             for cut in cuts[codec]:
                 decoded = unpack(pack(activations[cut], codec)).tensors

@@ -6,9 +6,10 @@ It is measured on this host and multiplied by the tier's slowdown. The shortest 
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
+from timeit import timeit
 from typing import Any
 
 import numpy as np
@@ -65,10 +66,7 @@ def profile_difficulty(model_dir: Path, slowdown: float) -> DifficultyProfile | 
 
 def _inspection_s(inputs: Iterable[np.ndarray], **wanted: Any) -> float:
     """Shortest time to inspect one of the inputs with these options of `Inspect`. Raises InvalidInput."""
-    seconds = []
-    for each in itertools.islice(inputs, NUM_INSPECTIONS):
-        job = Inspect(request_id=0, payload=pack([each]), **{"digest": False, **wanted})
-        started_s = time.perf_counter()
-        inspect_input(job)
-        seconds.append(time.perf_counter() - started_s)
-    return min(seconds)
+    jobs = (
+        Inspect(request_id=0, payload=pack([each]), **{"digest": False, **wanted}) for each in itertools.islice(inputs, NUM_INSPECTIONS)
+    )
+    return min(timeit(partial(inspect_input, job), number=1) for job in jobs)

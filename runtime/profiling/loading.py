@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import statistics
 import tempfile
-import time
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
+from timeit import repeat, timeit
 
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
@@ -66,9 +67,7 @@ def _time_segments(engine: Engine, variant: str) -> list[float]:
     stages = [(stage, stage + 1, last if stage + 1 == num_stages else None) for stage in range(num_stages)]
 
     def load_s(start: int, stop: int, exit: int | None) -> float:
-        started_s = time.perf_counter()
-        engine.load(variant, start, stop, exit)
-        return time.perf_counter() - started_s
+        return timeit(partial(engine.load, variant, start, stop, exit), number=1)
 
     cold_s = load_s(*stages[0])
     whole_s = load_s(0, num_stages, last) if num_stages > 1 else cold_s  # the weights are in memory from here on
@@ -89,12 +88,6 @@ def _measure_files() -> tuple[float, float, float]:
 
 def _median_times(store: ArtifactStore, data: bytes) -> tuple[float, float]:
     """Seconds to store and to read these bytes."""
-    name, times = sha256(data).hexdigest(), []
-    for _ in range(REPEATS):
-        started_s = time.perf_counter()
-        store.keep(name, data)
-        kept_s = time.perf_counter()
-        store.read(name)
-        times.append((kept_s - started_s, time.perf_counter() - kept_s))
-    keep_s, read_s = (statistics.median(column) for column in zip(*times, strict=True))
-    return keep_s, read_s
+    name = sha256(data).hexdigest()
+    keep_s = statistics.median(repeat(partial(store.keep, name, data), number=1, repeat=REPEATS))
+    return keep_s, statistics.median(repeat(partial(store.read, name), number=1, repeat=REPEATS))

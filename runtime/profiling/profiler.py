@@ -25,9 +25,9 @@ from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
-from drlctl.runtime.messages import TIERS, Decision, LinkView, Result, Span, Tier, Work
+from drlctl.runtime.messages import TIERS, LinkView, Result, Span, TensorSpec, Tier
 from drlctl.runtime.models.privacy.similarity import distance_correlation
-from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference
+from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference, work_bytes
 from drlctl.runtime.profiling.profile import FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -157,7 +157,7 @@ def _variant_profile(engine: Engine, model_dir: Path, variant: str, times: dict[
     return VariantProfile(
         stage_s={tier: tuple(times[tier][variant][0]) for tier in TIERS},
         head_s={tier: tuple(times[tier][variant][1]) for tier in TIERS},
-        cut_bytes=tuple(_work_bytes(manifest, variant, cut) for cut in range(manifest.num_stages + 1)),
+        cut_bytes=tuple(work_bytes(manifest, variant, cut, _zeros(specs)) for cut, specs in enumerate(info.cuts)),
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
         exit_taken={split: "".join(map(str, exits.tolist())) for split, exits in taken.items()},
@@ -168,17 +168,12 @@ def _variant_profile(engine: Engine, model_dir: Path, variant: str, times: dict[
     )
 
 
-def _work_bytes(manifest: Manifest, variant: str, cut: int) -> int:
-    """Size of a Work message at this cut, header included."""
-    exit = len(manifest.exit_ends) - 1
-    decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit)
-    tensors = [np.zeros(spec.shape, dtype=spec.dtype) for spec in manifest.variants[variant].cuts[cut]]
-    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
-    return num_bytes(to_frames(work, tensors))
+def _zeros(specs: Sequence[TensorSpec]) -> list[np.ndarray]:
+    return [np.zeros(spec.shape, dtype=spec.dtype) for spec in specs]
 
 
 def _result_bytes(manifest: Manifest) -> int:
-    answer = [np.zeros(spec.shape, dtype=spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
+    answer = _zeros(next(iter(manifest.variants.values())).outputs[-1])
     return num_bytes(to_frames(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), answer))
 
 
@@ -187,12 +182,7 @@ def cut_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, .
     examples = load_sample(model_dir, "validation")
 
     def values_at_cuts(index: int) -> list[np.ndarray]:
-        tensors = examples.inputs(index)
-        values = [_flat(tensors)]
-        for stage in range(engine.manifest.num_stages):
-            tensors = engine.run(variant, stage, stage + 1, None, tensors)
-            values.append(_flat(tensors))
-        return values
+        return [_flat(tensors) for tensors in engine.tensors_at_cuts(variant, examples.inputs(index))]
 
     every = map_in_threads(values_at_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
     raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TensorSpec
-from drlctl.runtime.models.building.builder import build
+from drlctl.runtime.models.building.from_torch import build
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN

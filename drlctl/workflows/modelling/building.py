@@ -1,4 +1,4 @@
-"""Build models for the user's own data, add exits, compress them, and report the results: for `drlctl models`."""
+"""Build models for the user's own data, add and compress them, and report the results: for `drlctl models`."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.extras import require
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.models.added.description import Setting, describe
 from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.building.memory_use import loaded_bytes
 from drlctl.runtime.models.registry import add_folder, find_spec, names
-from drlctl.runtime.models.spec.variant_names import AddOptions, BuildOptions
-from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.options import ModelOptions, with_variant
+from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
 
 _NEVER_COMPARED = "an earlier drlctl built it without comparing it with the untouched model; add it again to have that checked"
@@ -76,48 +76,47 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
 
 
-def build_model(target: str, source: str, options: BuildOptions, progress: Progress) -> Built:
-    """Build `target` for the data at `source`, or, without data, the model of that name as it is specified.
+def build_model(target: str, options: ModelOptions, progress: Progress) -> Built:
+    """Train `target` on the data of the options; or without data, build the model of that name as it is specified.
 
     Raises InvalidConfig for options without data, and like `make_spec` and `ensure_model`.
     """
-    require("train")
-    if source:
-        return _build(_tailored(target, source, options), progress)
-    if options != BuildOptions() or ":" in target:
-        raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
     import_from_here()
-    return report(ensure_model(target, progress=progress))
+    if not options.data:
+        if options != ModelOptions() or ":" in target:
+            raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
+        return report(ensure_model(target, progress=progress))
+    if target not in ZOO and target in names():
+        raise InvalidConfig(f"{target!r} is trained already; build it without --data, or give its architecture")
+    with needs_extra("train", "training a network"):
+        from drlctl.runtime.models.added.training_spec import make_spec
+    return report(build_own(make_spec(target, options), progress=progress))
 
 
-def add_model(target: str, options: AddOptions, progress: Progress) -> Built:
+def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
     """Build and register a trained network, without training it; or copy the folder of a built model.
 
     Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
-        if options != AddOptions():
+        if options != ModelOptions():
             raise InvalidConfig(f"{target} is a built model, which is added as it is; leave out the options")
         return report(add_folder(Path(target)))
-    require("train")
-    from drlctl.runtime.models.added.spec import add_spec
+    from drlctl.runtime.models.added.spec import add_spec  # imports onnx, which the other commands need not wait for
 
     import_from_here()
-    return _build(add_spec(target, options), progress)
+    return report(build_own(add_spec(target, options), progress=progress))
 
 
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
     """The model before and after a variant is added, with measured memory.  Raises like `with_variant` and `ensure_model`."""
-    require("train")
-    from drlctl.runtime.models.added.training_spec import with_variant
-
     spec = with_variant(find_spec(name), variant, flops_share, new_name)
     import_from_here()
     before = report(ensure_model(name, progress=progress), measure_memory=True)
-    after = _build(spec, progress)
+    after = report(build_own(spec, progress=progress), measure_memory=True)
     if variant not in after.variants:
         raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
-    return before, report(Path(after.directory), measure_memory=True)
+    return before, after
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
@@ -138,19 +137,6 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         notes=manifest.notes,
         warnings=(*manifest.warnings, *([_NEVER_COMPARED] if is_old else [])),
     )
-
-
-def _tailored(target: str, source: str, options: BuildOptions) -> ModelSpec:
-    from drlctl.runtime.models.added.training_spec import make_spec
-
-    import_from_here()
-    if target not in ZOO and ":" not in target and target in names():
-        raise InvalidConfig(f"{target!r} is trained already; build it without --data, or give its architecture")
-    return make_spec(target, source, options)
-
-
-def _build(spec: ModelSpec, progress: Progress) -> Built:
-    return report(build_own(spec, progress=progress))
 
 
 def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_memory: bool) -> VariantReport:

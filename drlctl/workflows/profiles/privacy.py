@@ -10,19 +10,17 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.building.measure import write_manifest
+from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 
-try:
-    from drlctl.runtime.models.building.measure import write_manifest
-    from drlctl.runtime.models.learn.trained_network import examples_of
+with needs_extra("train", "the attack network that measures privacy"):
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
     from drlctl.runtime.models.privacy.reconstruction import AttackSpec
-except ModuleNotFoundError as exc:
-    raise missing_extra("measuring privacy, which trains an attack network,", "train") from exc
 
 log = logging.getLogger(__name__)
 
@@ -104,5 +102,5 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
         def report(text: str, share: float, done: int = number) -> None:
             progress(text, (done + share) / len(manifest.variants))
 
-        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec=spec, progress=report)
+        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, report)
     return Attacked(unseen=unseen, privacy=privacy)

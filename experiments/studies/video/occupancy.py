@@ -17,7 +17,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.learn.train import Progress, one_thread, train_network
+from drlctl.runtime.models.learn.train import Progress, one_thread, seeded, train_network
 from drlctl.runtime.models.learn.trained_network import ListedLogits
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.networks.pixels import PixelInput
@@ -42,10 +42,11 @@ def train_cells(
     spec = _spec("cells", stride, images.shape[1:], fit, data=_digest(images, occupied))
     path = (cache or cache_dir()) / "trained" / f"{weights_key(spec)[:32]}.safetensors"
     if not path.is_file():
-        network = make_network(spec.factory, spec.arguments, fit.seed)
+        network = make_network(FACTORY, spec.arguments, fit.seed)
         examples = Examples(images=images[:, None], labels=occupied.astype(np.int64))
         channels_last = network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # missing in torch's annotations
-        train_network(ListedLogits(PixelInput(channels_last)), examples, fit, progress=progress)
+        with seeded(fit.seed):
+            train_network(ListedLogits(PixelInput(channels_last)), examples, fit, progress=progress)
         state = {name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()}
         write_atomically(path, save_state(state))
     return path

@@ -6,19 +6,19 @@ Only configurations, safetensors and ONNX files are downloaded, into the cache o
 from __future__ import annotations
 
 import importlib
+import logging
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, unknown_name
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, config_folder, read_config
 
-if TYPE_CHECKING:
-    from torch import nn
+log = logging.getLogger(__name__)
 
 SCHEME = "hf://"
 WEIGHTS = "model.safetensors"
@@ -51,13 +51,11 @@ def fetch(target: str) -> Fetched:
     if parts is None:
         raise UnknownModel(f"expected {SCHEME}OWNER/NAME[@REVISION][/PATH.onnx], like {SCHEME}microsoft/resnet-50; got {target!r}")
     repository = parts["repository"]
-    with _hub(target) as hub:
-        listing = hub.model_info(repository, revision=parts["revision"])
-    files = {file.rfilename for file in listing.siblings}
+    files, revision = _listing(repository, parts["revision"], target)
     name = repository.partition("/")[2]
 
     def get(*wanted: str) -> list[Path]:
-        return [download(repository, file, listing.sha) for file in wanted if file in files]
+        return [download(repository, file, revision) for file in wanted if file in files]
 
     weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
     if weights and CONFIG in files and not parts["path"]:
@@ -66,9 +64,11 @@ def fetch(target: str) -> Fetched:
         get(*weights)
         return Fetched(name, folder, None)
     path = _choose_graph(target, parts["path"], sorted(file for file in files if file.endswith(".onnx")))
+    from drlctl.runtime.models.graph.onnx_file import external_files  # here, because every command imports this module
+
     place = posixpath.dirname(path)
     [onnx_file] = get(path)
-    get(*(posixpath.normpath(posixpath.join(place, file)) for file in _external_data(onnx_file)))
+    get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
     get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in (CONFIG, PREPROCESSOR)))
     return Fetched(name, config_folder(onnx_file), onnx_file)
 
@@ -79,11 +79,25 @@ def download(repository: str, file: str, revision: str | None = None) -> Path:
         return Path(hub.hf_hub_download(repository, file, revision=revision))
 
 
-def network(folder: str) -> nn.Module:
+def network(folder: str) -> Any:
     """The trained network of transformers or timm in a folder, in float32 and evaluation mode.  Raises InvalidModel and MissingExtra."""
     config = _loadable_config(Path(folder), folder)
     made = _timm_network(folder) if "pretrained_cfg" in config else _transformers_network(folder, str(config["architectures"][0]))
     return made.float().eval()
+
+
+def _listing(repository: str, revision: str | None, target: str) -> tuple[set[str], str | None]:
+    """The names of a repository's files, and the revision from which to take them.  Without a connection, those in the cache."""
+    try:
+        with _hub(target) as hub:
+            return {file.rfilename for file in hub.model_info(repository, revision=revision).siblings}, revision
+    except PeerLost as lost:
+        try:
+            snapshot = Path(hub.snapshot_download(repository, revision=revision, local_files_only=True))
+        except FileNotFoundError:
+            raise lost from lost.__cause__
+    log.warning("the hub does not answer, so the files of %s come from its cache", target)
+    return {path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*") if path.is_file()}, snapshot.name
 
 
 def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:
@@ -99,17 +113,6 @@ def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:
     return path or graphs[0]
 
 
-def _external_data(onnx_file: Path) -> set[str]:
-    """Names of the files in which a graph has its weights."""
-    onnx = _package("onnx", "train")
-    try:
-        model = onnx.load(onnx_file, load_external_data=False)
-    except Exception as exc:
-        raise InvalidModel(f"{onnx_file} is not an ONNX file: {exc}") from exc
-    tensors = onnx.external_data_helper._get_all_tensors(model)  # also those in attributes and subgraphs
-    return {entry.value for tensor in tensors for entry in tensor.external_data if entry.key == "location"}
-
-
 def _loadable_config(folder: Path, what: str) -> dict[str, Any]:
     config = read_config(folder)
     advice = f"export the model to ONNX, or name an ONNX file of the hub: {SCHEME}OWNER/NAME/PATH.onnx"
@@ -123,14 +126,14 @@ def _loadable_config(folder: Path, what: str) -> dict[str, Any]:
     return config
 
 
-def _timm_network(folder: str) -> nn.Module:
+def _timm_network(folder: str) -> Any:
     made = _package("timm", "timm").create_model(f"local-dir:{folder}", pretrained=False)  # timm's own loader also reads pickles
     state = _package("safetensors.torch", "train").load_file(Path(folder) / WEIGHTS)
     made.load_state_dict(state)
     return made
 
 
-def _transformers_network(folder: str, architecture: str) -> nn.Module:
+def _transformers_network(folder: str, architecture: str) -> Any:
     transformers = _package("transformers", "hub")
     kind = getattr(transformers, architecture, None)
     if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
@@ -150,7 +153,7 @@ def _transformers_network(folder: str, architecture: str) -> nn.Module:
         raise InvalidModel(f"{folder} lacks weights of {architecture}, which would be random: {', '.join(missing[:5])}")
     made.config.use_cache = False
 
-    def answer(_module: nn.Module, _inputs: object, outputs: Mapping[str, Any]) -> dict[str, Any]:
+    def answer(_module: object, _inputs: object, outputs: Mapping[str, Any]) -> dict[str, Any]:
         if architecture.endswith("ForObjectDetection"):
             return {name: outputs[name] for name in ("logits", "pred_boxes")}
         return {name: value for name, value in outputs.items() if name not in _CACHES}
@@ -160,10 +163,8 @@ def _transformers_network(folder: str, architecture: str) -> nn.Module:
 
 
 def _package(name: str, extra: str) -> Any:
-    try:
+    with needs_extra(extra, "this model"):
         return importlib.import_module(name)
-    except ModuleNotFoundError as exc:
-        raise missing_extra("this model", extra) from exc
 
 
 @contextmanager

@@ -1,54 +1,52 @@
-"""Copies of a user's weights, ONNX files and examples, beside the user's models.  Each file's name is the SHA-256 of its content."""
+"""A user's files in a specification: the path and hash of the data, and copies of weights, ONNX files and examples."""
 
 from __future__ import annotations
 
 import hashlib
-import pickle
-from collections.abc import Collection
 from pathlib import Path
 
-import onnx
-import torch
-from safetensors import SafetensorError
-from safetensors.torch import load as load_state
-from safetensors.torch import save as save_state
+from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import models_dir, write_atomically
-from drlctl.runtime.models.datasets.arrays import read_arrays
-from drlctl.runtime.models.networks.state_dicts import find_state
-from drlctl.runtime.models.registry import IMPORTED
+from drlctl.runtime.models.datasets import check_exists
+from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.folders import IMPORTED
+from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
-def import_weights(path: Path, cache: Path | None = None) -> Path:
-    """Copy a state dict, safetensors or a file of `torch.save`, as safetensors.  No code in the file is executed.
+def with_options(spec: ModelSpec, target: str, options: ModelOptions, default_name: str) -> ModelSpec:
+    """A network's specification with what `add` and `build` treat alike: name, variants, data, weights, and the hash of a user's code.
 
-    Raises InvalidModel if the file has anything else.
+    `target`: the network as the user has named it.  Raises InvalidDataset, InvalidModel and InvalidConfig.
     """
-    try:
-        data = path.read_bytes()
-        state = load_state(data) if path.suffix == ".safetensors" else torch.load(path, map_location="cpu", weights_only=True)
-    except (OSError, SafetensorError, RuntimeError, EOFError, pickle.UnpicklingError) as exc:
-        reason = str(exc).partition("\n")[0]
-        raise InvalidModel(
-            f"cannot read weights from {path}: {reason}; save them with torch.save(network.state_dict(), FILE) or as safetensors"
-        ) from exc
-    return _keep(save_state(find_state(state, path)), ".safetensors", cache)
+    source = options.data or options.unlabelled or None
+    data_sha256 = None
+    if source is not None and source not in BUILT_IN:
+        check_exists(Path(source))
+        data_sha256 = hash_data(Path(source))
+        source = str(Path(source).resolve())
+    weights = None
+    if options.weights:
+        from drlctl.runtime.models.networks.state_dicts import as_safetensors  # only factories have weights, and they need torch too
+
+        weights = import_file(as_safetensors(Path(options.weights)), ".safetensors")
+    return replace(
+        spec,
+        name=options.name or default_name,
+        variants=options.variants or spec.variants,
+        dataset=source,
+        labels="network" if options.unlabelled else "data",
+        data_sha256=data_sha256,
+        weights=weights,
+        code_sha256=hash_factory(target) if target == spec.factory else None,
+    )
 
 
-def import_graph(model: onnx.ModelProto, cache: Path | None = None) -> Path:
-    """Copy an ONNX model, which has its weights inside."""
-    return _keep(model.SerializeToString(deterministic=True), ".onnx", cache)
-
-
-def import_example(path: Path, names: Collection[str] = (), cache: Path | None = None) -> Path:
-    """Copy a file of arrays for the inputs `names`.  Raises InvalidDataset like `read_arrays`."""
-    read_arrays(path, names)
-    return _keep(path.read_bytes(), path.suffix, cache)
-
-
-def _keep(data: bytes, suffix: str, cache: Path | None) -> Path:
-    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(data).hexdigest()}{suffix}"
+def import_file(content: bytes, suffix: str) -> str:
+    """Keep a file beside the user's models, and return its path.  Its name is the SHA-256 of its content."""
+    path = models_dir() / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
     if not path.is_file():
-        write_atomically(path, data)
-    return path
+        write_atomically(path, content)
+    return str(path)

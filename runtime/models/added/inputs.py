@@ -13,8 +13,8 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
-from drlctl.runtime.models.spec.variant_names import AddOptions
 from drlctl.runtime.pictures import IMAGENET, PictureSpec
 
 PICTURE_SIDE = 224
@@ -34,7 +34,7 @@ _FAMILIES = {
 """Layout of boxes -> the usual preprocessing of such detectors.  Source: the example programs of their makers."""
 
 
-def module_inputs(arrays: Mapping[str, np.ndarray], options: AddOptions, picture: tuple[int, int] | None) -> list[TensorType]:
+def module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
     """The inputs of a PyTorch module, which is exported with fixed shapes: those of the arrays, of the options, or of a picture's size.
 
     Raises InvalidConfig if nothing says them, and InvalidDataset for arrays that messages cannot carry.
@@ -48,7 +48,7 @@ def module_inputs(arrays: Mapping[str, np.ndarray], options: AddOptions, picture
     return [_type("input", options.dtype, shape), *further]
 
 
-def typical_inputs(types: Sequence[TensorType], options: AddOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
+def typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
 
     `length`: for those that are neither the first axis nor a picture's.  Raises InvalidModel and InvalidConfig.
@@ -94,7 +94,7 @@ def can_take_pictures(types: Sequence[TensorType]) -> bool:
     return not further and is_numeric and len(shape) == 4 and shape[0] in (1, None) and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
 
 
-def pixels_input(types: Sequence[TensorType], options: AddOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
+def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
     """A picture for a network, uint8 [1, C, H, W], and whether the network fixes its size.  `size`: for one that does not.
 
     Raises InvalidConfig for a network that takes no pictures.

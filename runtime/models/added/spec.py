@@ -1,28 +1,29 @@
 """The specification of a user's trained network, from the options, from what its maker has published, and from one run.
 
-Needs the `train` extra.
+An ONNX file needs no torch.
 """
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 import onnx
 from msgspec.structs import replace
-from torch import nn
 
 from drlctl.runtime.artifacts.examples import draw_examples
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub
-from drlctl.runtime.models.added.imported_files import import_example, import_graph, import_weights
+from drlctl.runtime.models.added.imported_files import import_file, with_options
 from drlctl.runtime.models.added.inputs import (
     OTHER_LENGTH,
     PICTURE_SETTINGS,
@@ -39,20 +40,16 @@ from drlctl.runtime.models.added.inputs import (
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import config_folder, published_settings
-from drlctl.runtime.models.added.training_spec import SMALL_BATCH, hash_source
 from drlctl.runtime.models.datasets import check_exists, detect
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
-from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds, read_rate_hz
+from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
-from drlctl.runtime.models.graph.untouched import in_onnx_runtime, in_pytorch
-from drlctl.runtime.models.learn.trained_network import own_network
-from drlctl.runtime.models.networks.factories import call_factory
-from drlctl.runtime.models.spec.fingerprints import hash_factory
+from drlctl.runtime.models.graph.untouched import in_onnx_runtime
+from drlctl.runtime.models.spec.options import ModelOptions, default_name
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
-from drlctl.runtime.models.spec.variant_names import AddOptions, default_name
-from drlctl.runtime.models.spec.zoo import PICTURES, ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, find_pictures
 from drlctl.runtime.transport.codecs.payload import check_fits
 from drlctl.runtime.transport.codecs.raw import spec_of
@@ -60,7 +57,6 @@ from drlctl.runtime.transport.codecs.raw import spec_of
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
 HUB_FACTORY = f"{hub.__name__}:network"
-_CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 _OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
 """The options whose names are not those of their settings."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
@@ -72,7 +68,7 @@ class _Network(NamedTuple):
     name: str
     published: list[Source]
     model: onnx.ModelProto | None = None
-    factory: str = ""
+    factory: str | None = None
     arguments: dict[str, Any] | None = None
 
 
@@ -85,7 +81,15 @@ class _Data(NamedTuple):
     has_pictures: bool
 
 
-def add_spec(target: str, options: AddOptions) -> ModelSpec:
+class _Inputs(NamedTuple):
+    """A specification with its inputs, the settings that follow from them, and the tensors of one request."""
+
+    spec: ModelSpec
+    sources: list[Source]
+    example: list[np.ndarray]
+
+
+def add_spec(target: str, options: ModelOptions) -> ModelSpec:
     """The specification of a trained network: an ONNX file, `package.module:factory`, or `hf://OWNER/NAME`.
 
     Files of weights, graphs and examples are copied.
@@ -94,6 +98,8 @@ def add_spec(target: str, options: AddOptions) -> ModelSpec:
     if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
         raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
     network = _find_network(target, options)
+    if network.model is None:
+        _torch()
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
@@ -109,12 +115,12 @@ def add_spec(target: str, options: AddOptions) -> ModelSpec:
         adapted = adapted_pictures(merge(network.published)[0], settings)
         settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assumed_pictures(settings, channels)])
         spec = replace(spec, pictures=picture_spec(settings, spec.own_inputs[0], channels))
-    spec = replace(spec, answer=settings.answer or "", classes=settings.classes or (), origins=origins)
+    spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
     _check_all_used(spec, options)
     return spec if options.variants else _with_default_variants(spec, network)
 
 
-def _check_all_used(spec: ModelSpec, options: AddOptions) -> None:
+def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     """Raise InvalidConfig for an option that has no effect on this model."""
     pictures, own = spec.pictures or PictureSpec(), spec.own_inputs[0]
     needs = {
@@ -139,7 +145,7 @@ def _check_all_used(spec: ModelSpec, options: AddOptions) -> None:
         raise InvalidConfig(f"--dtype is {options.dtype}, but the network and its data have {own.dtype}; leave it out")
 
 
-def _find_network(target: str, options: AddOptions) -> _Network:
+def _find_network(target: str, options: ModelOptions) -> _Network:
     name, path, folder = Path(target).stem, Path(target), None
     if target.startswith(hub.SCHEME):
         name, folder, file = hub.fetch(target)
@@ -165,90 +171,108 @@ def _find_network(target: str, options: AddOptions) -> _Network:
     return _Network(f"{module}.{name}" if name in ZOO else name, [], factory=target)
 
 
-def _find_data(options: AddOptions, network: _Network) -> _Data:
+def _find_data(options: ModelOptions, network: _Network) -> _Data:
     source = options.example or options.data or options.unlabelled
     if options.example or is_array_file(source):
         names = [value.name for value in onnx_file.inputs_of(network.model)] if network.model is not None else []
         return _Data(source, read_arrays(Path(source), names), [], has_pictures=False)
     if source and source not in BUILT_IN:
         check_exists(Path(source))
-    sounds = find_all_sounds(Path(source)) if source else []
+    sounds = find_sounds(Path(source), "**/*") if source else []
     return _Data(source, None, sounds, has_pictures=bool(source) and not sounds)
 
 
-def _plain_spec(target: str, network: _Network, options: AddOptions) -> ModelSpec:
+def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelSpec:
     """The specification without its inputs and the meaning of its outputs."""
-    source = options.data or options.unlabelled
-    return ModelSpec(
-        name=options.name or re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model",
+    base = ModelSpec(
+        name="network",
         factory=network.factory,
         arguments=network.arguments or {},
-        weights=str(import_weights(Path(options.weights))) if options.weights else "",
-        graph=str(import_graph(network.model)) if network.model is not None else "",
+        graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
         input=spec_of(np.empty(0)),
-        variants=options.variants or ("fp32",),
-        dataset=source if source in BUILT_IN or not source else str(Path(source).resolve()),
-        labels="network" if options.unlabelled else "data",
+        variants=("fp32",),
         has_exits=options.has_exits,
-        data_sha256=hash_source(source),
-        code_sha256=hash_factory(target) if target == network.factory else "",
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
+    return with_options(base, target, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
+
+
+def _torch() -> ModuleType:
+    """The module `torch_network`.  Raises MissingExtra."""
+    with needs_extra("train", "a PyTorch network, unlike an ONNX file,"):
+        from drlctl.runtime.models.added import torch_network
+    return torch_network
 
 
 # ----------------------------------------------------------------
 # Inputs
 
 
-def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: AddOptions) -> tuple[ModelSpec, list[Source], list[np.ndarray]]:
-    """The specification with its inputs, the settings that they add, and the tensors of one request."""
+def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
+    """The specification with its inputs, which are arrays, pictures, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
     wants_pictures = data.has_pictures or _says(options.settings, (*PICTURE_SETTINGS, "boxes"))
     if wants_pictures and (data.arrays or data.sounds):
         raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
     may_take_pictures = wants_pictures or (not data.source and _says(known, PICTURE_SETTINGS))
-    types = _own_inputs(network, data, options, (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None)
-    sources, example = [], None
+    picture = (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None
+    spec = replace(spec, own_inputs=tuple(_own_inputs(spec, network, data, options, picture)))
     if data.arrays is not None:
-        example = [np.asarray(column[0]) for column in by_example(data.arrays, types, data.source)]
-        inputs = [spec_of(tensor) for tensor in example]
-        spec = replace(spec, example=str(import_example(Path(data.source), [own.name for own in types])) if options.example else "")
-    elif wants_pictures or (may_take_pictures and can_take_pictures(types)):
-        types = [with_channels(own, options.shape) for own in types]
-        pixels, is_fixed = pixels_input(types, options, known.size)
-        inputs = [pixels]
-        spec = replace(spec, pictures=PictureSpec(), scale_pixels=True)
-        if options.shape or (is_fixed and network.model is not None) or not known.size:
-            origin = OPTION if options.shape else GRAPH if is_fixed and network.model is not None else ASSUMED
-            sources.append(Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3]))))
-    else:
-        rate_hz = known.sampling_rate_hz or (read_rate_hz(data.sounds[0]) if data.sounds else 0)
-        inputs = typical_inputs(types, options, rate_hz or OTHER_LENGTH)
-        if rate_hz and can_take_sounds(inputs):
-            origin = OPTION if options.shape else ASSUMED if None in (types[0].shape or ())[1:] else GRAPH
-            sources.append(Source(origin, Settings(size=(1, max(inputs[0].shape)))))
-            spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
-        elif data.sounds:
-            got = ", ".join(f"{each.dtype}{list(each.shape)}" for each in inputs)
-            raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
-    first, *further = inputs
-    is_named = network.model is not None or (data.arrays is not None and (bool(further) or types[0].name != "input"))
+        return _for_arrays(spec, data.arrays, Path(data.source), options)
+    if wants_pictures or (may_take_pictures and can_take_pictures(spec.own_inputs)):
+        return _for_pictures(spec, known, options)
+    return _for_sounds_or_tensors(spec, known, data.sounds, options)
+
+
+def _for_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: ModelOptions) -> _Inputs:
+    example = [np.asarray(column[0]) for column in by_example(arrays, spec.own_inputs, file)]
+    if options.example:
+        spec = replace(spec, example=import_file(file.read_bytes(), file.suffix))
+    if len(example) > 1 or spec.own_inputs[0].name != "input":
+        spec = replace(spec, input_name=spec.own_inputs[0].name)
+    return _typical(spec, [spec_of(tensor) for tensor in example], [])._replace(example=example)
+
+
+def _for_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
+    types = tuple(with_channels(own, options.shape) for own in spec.own_inputs)
+    pixels, is_fixed = pixels_input(types, options, known.size)
+    origin = OPTION if options.shape else GRAPH if is_fixed and spec.graph is not None else ASSUMED
+    sources = [] if origin == ASSUMED and known.size else [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
+    return _typical(replace(spec, own_inputs=types, pictures=PictureSpec(), scale_pixels=True), [pixels], sources)
+
+
+def _for_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions) -> _Inputs:
+    rate_hz = known.sampling_rate_hz or (read_rate_hz(sounds[0]) if sounds else 0)
+    inputs = typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
+    if rate_hz and can_take_sounds(inputs):
+        origin = OPTION if options.shape else ASSUMED if None in (spec.own_inputs[0].shape or ())[1:] else GRAPH
+        spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
+        return _typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
+    if sounds:
+        got = ", ".join(f"{each.dtype}{list(each.shape)}" for each in inputs)
+        raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
+    return _typical(spec, inputs, [])
+
+
+def _typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
+    """The specification with the tensors of a typical request, and a random one."""
     spec = replace(
         spec,
-        input=first,
-        input_name=types[0].name if is_named else "",
-        further_inputs={own.name: each for own, each in zip(types[1:], further, strict=True)},
-        own_inputs=tuple(types),
+        input=inputs[0],
+        input_name=spec.input_name if spec.graph is None else spec.own_inputs[0].name,
+        further_inputs={own.name: each for own, each in zip(spec.own_inputs[1:], inputs[1:], strict=True)},
     )
-    return spec, sources, example or draw_examples(first, 1, np.random.default_rng(0), further).inputs(0)
+    return _Inputs(spec, sources, draw_examples(inputs, 1, np.random.default_rng(0)).inputs(0))
 
 
-def _own_inputs(network: _Network, data: _Data, options: AddOptions, picture: tuple[int, int] | None) -> list[TensorType]:
+def _own_inputs(
+    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, picture: tuple[int, int] | None
+) -> list[TensorType]:
     if network.model is not None:
         return [onnx_file.tensor_type(value) for value in onnx_file.inputs_of(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
     if arrays:
-        arguments = list(inspect.signature(call_factory(network.factory, network.arguments or {}).forward).parameters)
+        arguments = _torch().argument_names(spec)
         unknown = [name for name in arrays if name not in arguments]
         if len(arrays) == 1 and (unknown or arguments[0] in arrays):  # it is passed by position
             return module_inputs({"input": next(iter(arrays.values()))}, options, picture)
@@ -269,7 +293,7 @@ def _says(settings: Settings, names: Sequence[str]) -> bool:
 
 
 def _with_meaning(
-    spec: ModelSpec, network: _Network, data: _Data, options: AddOptions, of_inputs: list[Source], example: list[np.ndarray]
+    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, of_inputs: list[Source], example: list[np.ndarray]
 ) -> tuple[ModelSpec, list[Source]]:
     """The specification with its outputs and how they are read, and all settings by precedence."""
     types, seen = _try_network(spec, network, example)
@@ -293,9 +317,10 @@ def _with_meaning(
 
 def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], TrialRun]:
     """The types of the network's outputs, and its trial run.  Of exits, only the last one counts."""
-    inputs = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert(example)
+    inputs = OwnInputs(spec).convert(example)
     if network.model is None:
-        outputs, last = in_pytorch(own_network(spec))(inputs), {}
+        outputs = _torch().outputs_for(spec, inputs)
+        last = {}
         types = tuple(TensorType(name=name, dtype=spec_of(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
     else:
         types = tuple(map(onnx_file.tensor_type, onnx_file.without_maps(network.model).graph.output))
@@ -339,13 +364,12 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
 def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
     """The specification with an int8 variant if that is likely to pay, or else with a note why it has none."""
     if network.model is None:
-        modules = call_factory(network.factory, network.arguments or {}).modules()
-        num_convolutions = sum(isinstance(module, _CONVOLUTIONS) for module in modules)
+        num_convolutions = _torch().count_convolutions(spec)
     elif precision := onnx_file.precision(network.model):
         return replace(spec, notes=(f"no int8 variant, because the file is {precision} already; the variant fp32 is the file as it is",))
     else:
         num_convolutions = sum(node.op_type == "Conv" for node in network.model.graph.node)
-    if not spec.dataset:
+    if spec.dataset is None:
         return replace(spec, notes=("no int8 variant, because there are no data to calibrate it",))
     if num_convolutions < 2:
         return replace(spec, notes=("no int8 variant, because it has fewer than 2 convolutions; --variants fp32,int8 tries all the same",))

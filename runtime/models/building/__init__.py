@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""The steps from a specification to a model's folder: cut, convert, compare with the untouched model, and measure."""

@@ -1,4 +1,7 @@
-"""Build a model directory: train, export, split, quantise, compare with the untouched model, and measure.  Needs the `train` extra."""
+"""Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and measure them.
+
+The graphs come from from_onnx.py or from_torch.py.  Only the latter needs torch.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import onnx
-import torch
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
@@ -30,16 +32,9 @@ from drlctl.runtime.models.graph.masks import RANDOM
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.untouched import Untouched, in_onnx_runtime, in_pytorch
-from drlctl.runtime.models.learn.export import export_graph
-from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_features
-from drlctl.runtime.models.learn.network_variants import DENSE, Form, check_forms, make_forms, make_untrained
-from drlctl.runtime.models.learn.train import one_thread
-from drlctl.runtime.models.learn.trained_network import examples_of
-from drlctl.runtime.models.networks.factories import find_factory
+from drlctl.runtime.models.graph.untouched import Untouched
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
-from drlctl.runtime.models.spec.fingerprints import hash_factory
-from drlctl.runtime.models.spec.variant_names import parse_variant
+from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.progress import Progress
 
@@ -47,15 +42,10 @@ if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
-NUM_TRIAL_IMAGES = 4
-"""Number of pictures for the trial quantisation before the training."""
 NUM_COMPARED = 4
 """Number of examples that are compared with the untouched model at every cut."""
 MAX_DOUBLED_BYTES = 8 << 20
 """Limit for a further example, whose variable axes have twice the length."""
-
-_FIT_SHARE = 0.8
-"""Training's share of the whole build, for the progress report."""
 
 
 class Exported(NamedTuple):
@@ -66,75 +56,49 @@ class Exported(NamedTuple):
     flops: int
 
 
-class _Original(NamedTuple):
+class Original(NamedTuple):
     """A model before it is cut."""
 
     forms: dict[str, Exported]
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
-    """The tensors of a request -> the inputs of its graphs, and of the untouched model."""
+    """See `converter`."""
 
     def answer(self, inputs: Tensors) -> list[np.ndarray]:
         """The untouched model's outputs for the tensors of a request."""
         return list(self.untouched(self.convert(inputs)).values())
 
 
-def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -> None:
+def write_model(
+    spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: dict[str, Examples], directory: Path, progress: Progress
+) -> None:
     """Write the model into an empty directory.  It is incomplete until this function returns.
 
-    `trained`: file of the trained weights; see `trained_network`.
     A user's network is offloaded as a whole if it cannot be cut, and lacks the variants that fail.  The manifest's notes say why.
-    Raises InvalidModel for a network that cannot be exported, or whose export answers differently.  For one that is trained here, it
-    is also raised if cuts or variants are impossible, before all photographs are read and the training begins.
+    Raises InvalidModel if a graph answers differently from the untouched model, and for other networks if cuts or variants fail.
     """
-    _check_code(spec)
-    if spec.is_trained_here:
-        _try_export(spec)
-    progress("reading the data", 0.0)
-    classes, splits = examples_of(spec)
-    share = _FIT_SHARE if spec.is_trained_here else 0.0
-
-    def report(phase: str, done: float) -> None:
-        progress(phase, share + (1 - share) * done)
-
-    with one_thread():
-        original = _original(spec, len(classes), splits["train"], trained, lambda phase, done: progress(phase, done * share))
-        manifest = _describe(spec, original, classes, splits)
-        manifest = _write_variants(spec, original, manifest, splits, directory, report)
-        if spec.dataset and spec.own_inputs:
-            report("answering with the untouched model", 0.5)
-            manifest, splits = _with_answers(spec, original, manifest, splits)
+    manifest = _describe(spec, original, classes, splits)
+    progress("cutting, and comparing with the untouched model", 0.0)
+    variants = _checked_variants(spec, original, manifest, splits[SPLITS[0]], directory)
+    graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
+    if graph is not None:
+        _add_lossy(spec, original, variants, graph, splits["train"], progress)
+    manifest = _with_kept_variants(spec, original, manifest, variants, graph)
+    if spec.dataset is not None and spec.own_inputs:
+        progress("answering with the untouched model", 0.5)
+        manifest, splits = _with_answers(spec, original, manifest, splits)
     write_manifest(manifest, directory)
-    report("measuring", 0.6)
+    progress("measuring", 0.6)
     measure(directory, {name: splits[name] for name in SPLITS})
     progress("done", 1.0)
 
 
-def _original(spec: ModelSpec, num_classes: int, train: Examples, trained: Path, progress: Progress) -> _Original:
-    """The graph of every form, from the specification's ONNX file or from its networks, and the untouched model."""
-    convert = OwnInputs(spec.own_inputs, spec.pictures, tuple(spec.inputs.values())).convert if spec.is_untouched else list
-    if spec.graph and not spec.own_inputs:
-        raise InvalidModel(f"an earlier drlctl added {spec.name}, so it cannot be changed; add it again with `drlctl models add`")
-    if spec.graph:
-        model = onnx_file.read_graph(Path(spec.graph))
-        return _Original({DENSE: Exported(onnx_file.without_maps(model), *onnx_file.graph_size(model))}, in_onnx_runtime(model), convert)
-    inputs = convert(train.inputs(0))
-    if spec.is_trained_here:
-        forms = make_forms(spec, num_classes, train, trained, progress)
-    else:
-        forms = {DENSE: make_untrained(spec, num_classes, inputs)}
-    progress("exporting", 1.0)
-
-    def export(form: Form) -> Exported:
-        model = export_graph(form.network, [torch.tensor(each) for each in inputs], tuple(spec.inputs), keeps_names=not spec.is_untouched)
-        if spec.num_exits and len(model.graph.output) == 1:  # torch.fx could not trace the network
-            model = add_graph_exits(model, train, spec.num_exits, num_classes)
-        return Exported(model, form.num_parameters, form.flops)
-
-    return _Original({name: export(form) for name, form in forms.items()}, in_pytorch(forms[DENSE].network), convert)
+def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
+    """The function from the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
+    return OwnInputs(spec).convert if spec.is_untouched else list
 
 
-def _describe(spec: ModelSpec, original: _Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
+def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
     """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
     outputs = original.answer(splits["train"].inputs(0))
     scores = outputs[spec.reading.outputs[0]]
@@ -159,7 +123,7 @@ def _describe(spec: ModelSpec, original: _Original, classes: tuple[str, ...], sp
         origins=spec.origins,
         warnings=spec.warnings,
         variants={},
-        dataset=spec.dataset,
+        dataset=spec.dataset or "",
         built_on=f"{platform.node()} ({platform.machine()})",
     )
 
@@ -175,67 +139,71 @@ def _check_classes(spec: ModelSpec, classes: Sequence[str], num_outputs: int, sp
         raise InvalidDataset(f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0 to {num_outputs - 1}")
 
 
-def _write_variants(
-    spec: ModelSpec, original: _Original, manifest: Manifest, splits: Mapping[str, Examples], directory: Path, progress: Progress
-) -> Manifest:
-    """Write and check the variants, and return the manifest with them."""
-    dense = original.forms[DENSE]
-    example = splits["train"].inputs(0)
-    cases = _cases(spec, original, splits[SPLITS[0]])
-    tolerance = HALF_TOLERANCE if onnx_file.precision(dense.model) == "float16" else TOLERANCE
-    variants = CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
-    if not cases and not spec.graph and RANDOM.isdisjoint(node.op_type for node in dense.model.graph.node):
+def _checked_variants(spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path) -> CheckedVariants:
+    """The model's variants, of which none is written yet.  Raises InvalidModel for a network with a hidden state."""
+    model = original.forms[DENSE].model
+    cases = _cases(spec, original, examples)
+    if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
         raise InvalidModel(
             f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
         )
-    names = tuple(own.name for own in spec.own_outputs)
-    progress("cutting, and comparing with the untouched model", 0.0)
+    tolerance = HALF_TOLERANCE if onnx_file.precision(model) == "float16" else TOLERANCE
+    return CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
+
+
+def _add_exact(spec: ModelSpec, original: Original, variants: CheckedVariants, example: Tensors) -> StagedGraph | None:
+    """Write the exact variant, and return its graph with the cuts; None for a user's network that is written as a whole."""
+    model = original.forms[DENSE].model
     try:
-        if not cases:
+        if not variants.cases:
             raise InvalidModel("it draws random numbers, so its answers cannot be compared")
-        graph = variants.add_exact(stage_as_specified(spec, dense.model, original.convert(example)))
+        return variants.add_exact(stage_as_specified(spec, model, original.convert(example)))
     except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
         if not spec.is_untouched or spec.has_exits:
             raise
-        variants.add_whole(dense.model, original.answer(example), _reason(exc))
-        kept = [EXACT]
-    else:
-        names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
-        dense = Exported(graph.model, *onnx_file.graph_size(graph.model)) if spec.graph else dense
-        for number, name in enumerate(name for name in spec.variants if name != EXACT):
-            progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
-            _add_variant(spec, variants, name, partial(_convert, original, graph, name, splits["train"]))
-        kept = [name for name in spec.variants if name in variants.written] or [EXACT]
+        variants.add_whole(model, original.answer(example), _reason(exc))
+        return None
+
+
+def _add_lossy(
+    spec: ModelSpec, original: Original, variants: CheckedVariants, graph: StagedGraph, train: Examples, progress: Progress
+) -> None:
+    """Write the other variants, with the cuts of `graph`."""
+    for number, name in enumerate(name for name in spec.variants if name != EXACT):
+        progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
+        parts = parse_variant(name)
+        try:
+            staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
+            variants.add_lossy(name, VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)]))
+        except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
+            if not spec.is_untouched:
+                raise
+            variants.remove(name)
+            variants.notes.append(f"no {name} variant, because {_reason(exc)}")
+
+
+def _with_kept_variants(
+    spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
+) -> Manifest:
+    """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
+    kept = [name for name in spec.variants if name in variants.written] or [EXACT]
     if EXACT not in kept:
         variants.remove(EXACT)
-    sizes = original.forms | {DENSE: dense}
-    written = {}
-    for name in kept:
-        form = sizes[parse_variant(name).form]
-        written[name] = variants.written[name]._replace(
-            info=replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
-        )
-    notes = (*variants.notes, *(spec.notes if variants.is_cut else ()))
+    forms = original.forms
+    names = tuple(own.name for own in spec.own_outputs)
+    notes = tuple(variants.notes)
+    if graph is not None:
+        forms = forms if spec.graph is None else {DENSE: Exported(graph.model, *onnx_file.graph_size(graph.model))}
+        names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
+        notes += spec.notes
     if spec.own_inputs and not spec.is_untouched:
         notes += ("it takes pictures, but not its module's own tensors, because drlctl has trained the module or a form of it",)
+    written = {}
+    for name in kept:
+        form = forms[parse_variant(name).form]
+        info = replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
+        written[name] = variants.written[name]._replace(info=info)
     return replace(with_variants(manifest, written), output_names=names, notes=notes)
-
-
-def _add_variant(spec: ModelSpec, variants: CheckedVariants, name: str, make: Callable[[], StagedGraph]) -> None:
-    try:
-        variants.add_lossy(name, make)
-    except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
-        if not spec.is_untouched:
-            raise
-        variants.remove(name)
-        variants.notes.append(f"no {name} variant, because {_reason(exc)}")
-
-
-def _convert(original: _Original, graph: StagedGraph, name: str, train: Examples) -> StagedGraph:
-    """The graph of a variant, with the cuts of `graph`."""
-    parts = parse_variant(name)
-    staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
-    return VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)])
 
 
 def _reason(exc: Exception) -> str:
@@ -243,7 +211,7 @@ def _reason(exc: Exception) -> str:
     return str(exc).partition("; ")[0] if isinstance(exc, DrlctlError) else f"its graph cannot be rewritten ({str(exc).strip()[:200]})"
 
 
-def _cases(spec: ModelSpec, original: _Original, examples: Examples) -> list[Case]:
+def _cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
     """Requests with the untouched model's answers; none if it answers the same request differently."""
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
     answers = [original.answer(inputs) for inputs in requests]
@@ -253,7 +221,7 @@ def _cases(spec: ModelSpec, original: _Original, examples: Examples) -> list[Cas
     return [*cases, *_with_other_shapes(spec, original, requests[0])] if spec.is_untouched else cases
 
 
-def _with_other_shapes(spec: ModelSpec, original: _Original, request: Tensors) -> list[Case]:
+def _with_other_shapes(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
     """A case whose variable axes have twice the length, if there are some and the untouched model takes it."""
     inputs = request if spec.pictures is None else original.convert(request)
     doubled = []
@@ -269,7 +237,7 @@ def _with_other_shapes(spec: ModelSpec, original: _Original, request: Tensors) -
 
 
 def _with_answers(
-    spec: ModelSpec, original: _Original, manifest: Manifest, splits: dict[str, Examples]
+    spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
 ) -> tuple[Manifest, dict[str, Examples]]:
     """The manifest with warnings about the untouched model's answers, and the examples, which get these as labels if they have none."""
     kind, splits = kind_of(manifest), dict(splits)
@@ -311,33 +279,3 @@ def prepared(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarra
     if not spec.has_exits:
         mark_as_one_answer(shaped.graph)
     return shaped, list(simple.graph.input)
-
-
-def _try_export(spec: ModelSpec) -> None:
-    """Run the steps after the training on the untrained network and a few examples, so that errors come first."""
-    classes, splits = examples_of(spec, NUM_TRIAL_IMAGES)
-    train = splits["train"]
-    inputs = train.inputs(0)
-    example = torch.from_numpy(inputs[0])
-    with one_thread():
-        network = make_untrained(spec, len(classes), inputs).network
-        check_forms(spec, network, example)
-        model = export_graph(network, example)
-    if spec.num_exits and len(model.graph.output) == 1:
-        choose_features(model, inputs, spec.num_exits)
-    graph = stage_as_specified(spec, model, inputs)
-    for kind in sorted({parse_variant(name).graph for name in spec.variants}):
-        staged = VARIANTS[kind](graph, calibration_inputs(train, NUM_TRIAL_IMAGES))
-        for segment in staged.segments():
-            staged.extract(*segment)
-
-
-def _check_code(spec: ModelSpec) -> None:
-    """Raise InvalidModel if the factory's code has changed since the specification was made."""
-    if not spec.code_sha256:
-        return
-    find_factory(spec.factory)
-    if hash_factory(spec.factory) != spec.code_sha256:
-        raise InvalidModel(
-            f"the code of {spec.factory} has changed since {spec.name!r} was built; build or add it again with `drlctl models`"
-        )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -15,9 +16,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.building.comparison import UNCUT, Case, Difference, compare, largest
+from drlctl.runtime.models.building.comparison import UNCUT, Case, Deviation, compare, largest
 from drlctl.runtime.models.building.measure import write_manifest
-from drlctl.runtime.models.building.variant_files import Written, write_segments, write_whole
+from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.transport.codecs.raw import spec_of
 
@@ -28,25 +29,22 @@ LOSSY_FACTOR, LOSSY_TOLERANCE = 3.0, 0.1
 Its cuts change where values are rounded, so they cannot be exact."""
 
 
+@dataclass
 class CheckedVariants:
-    """The variants of one model in its directory.
+    """The variants of one model in its directory."""
 
-    `manifest`: that of the model, without variants.  `inputs`: the tensors of a typical request.  `cases`: what is compared;
-    none if the model is random.  `tolerance`: largest relative difference of the exact variant.
-    """
-
-    def __init__(
-        self, manifest: Manifest, directory: Path, inputs: tuple[TensorSpec, ...], cases: Sequence[Case], tolerance: float
-    ) -> None:
-        self._manifest = manifest
-        self._directory = directory
-        self._inputs = inputs
-        self._cases = cases
-        self._tolerance = tolerance
-        self.written: dict[str, Written] = {}
-        self.notes: list[str] = []
-        """What is missing, and why."""
-        self.is_cut = True
+    manifest: Manifest
+    """That of the model, without variants."""
+    directory: Path
+    inputs: tuple[TensorSpec, ...]
+    """The tensors of a typical request."""
+    cases: Sequence[Case]
+    """What is compared; none if the model is random."""
+    tolerance: float
+    """Largest relative difference of the exact variant."""
+    written: dict[str, WrittenVariant] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    """What is missing, and why."""
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
         """Write the exact variant, and return its graph without the cuts that change the answer.
@@ -55,9 +53,9 @@ class CheckedVariants:
         """
         num_stages = graph.num_stages
         while True:
-            differences = self._check(EXACT, write_segments(graph, self._inputs, self._directory, EXACT))
+            differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
             self._require_faithful(differences[UNCUT])
-            failed = [cut for cut, difference in differences.items() if difference.relative > self._tolerance]
+            failed = [cut for cut, difference in differences.items() if difference.relative > self.tolerance]
             if not failed:
                 break
             graph = graph.without(failed)
@@ -69,14 +67,13 @@ class CheckedVariants:
 
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
         """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
-        written = write_whole(model, self._inputs, tuple(map(spec_of, outputs)), self._directory, EXACT)
+        written = write_whole(model, self.inputs, tuple(map(spec_of, outputs)), self.directory, EXACT)
         self._require_faithful(self._check(EXACT, written)[UNCUT])
-        self.is_cut = False
         self.notes.append(f"no cuts, batches or further variants, because {reason}; the model is offloaded as a whole")
 
-    def add_lossy(self, name: str, make: Callable[[], StagedGraph]) -> None:
-        """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut, and whatever `make` raises."""
-        differences = self._check(name, write_segments(make(), self._inputs, self._directory, name))
+    def add_lossy(self, name: str, graph: StagedGraph) -> None:
+        """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut."""
+        differences = self._check(name, write_segments(graph, self.inputs, self.directory, name))
         if error := largest(list(differences.values())).error:
             raise InvalidModel(f"it fails on an example: {error}")
         limit = LOSSY_FACTOR * differences[UNCUT].relative + LOSSY_TOLERANCE
@@ -86,26 +83,26 @@ class CheckedVariants:
     def remove(self, name: str) -> None:
         """Remove a variant's files, if it has some."""
         self.written.pop(name, None)
-        shutil.rmtree(self._directory / name, ignore_errors=True)
+        shutil.rmtree(self.directory / name, ignore_errors=True)
 
-    def _check(self, name: str, written: Written) -> dict[int, Difference]:
+    def _check(self, name: str, written: WrittenVariant) -> dict[int, Deviation]:
         """Compare a variant as nodes load it, and note its largest difference."""
-        write_manifest(with_variants(self._manifest, {name: written}), self._directory)
-        differences = compare(Engine(self._directory), name, self._cases)
+        write_manifest(with_variants(self.manifest, {name: written}), self.directory)
+        differences = compare(Engine(self.directory), name, self.cases)
         absolute = largest(list(differences.values())).absolute
-        is_known = math.isfinite(absolute) and bool(self._cases)
+        is_known = math.isfinite(absolute) and bool(self.cases)
         self.written[name] = written._replace(info=msgspec.structs.replace(written.info, largest_difference=absolute if is_known else None))
         return differences
 
-    def _require_faithful(self, difference: Difference) -> None:
+    def _require_faithful(self, difference: Deviation) -> None:
         if difference.error:
             raise InvalidModel(f"the converted graph fails where the untouched model does not: {difference.error}")
-        if difference.relative > self._tolerance:
+        if difference.relative > self.tolerance:
             size = f"by up to {difference.absolute:.3g}" if math.isfinite(difference.absolute) else "in their shapes or types"
             raise InvalidModel(f"the outputs of the converted graph differ from those of the untouched model {size}")
 
 
-def with_variants(manifest: Manifest, variants: dict[str, Written]) -> Manifest:
+def with_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> Manifest:
     """A manifest with these variants, and with their stages and exits."""
     exit_ends = next(iter(variants.values())).exit_ends
     infos = {name: written.info for name, written in variants.items()}

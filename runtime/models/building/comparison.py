@@ -34,7 +34,7 @@ class Case(NamedTuple):
         return {num_exits - 1: self.outputs}
 
 
-class Difference(NamedTuple):
+class Deviation(NamedTuple):
     """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
 
     relative: float = 0.0
@@ -44,9 +44,9 @@ class Difference(NamedTuple):
     """Why there is no answer."""
 
 
-def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Difference]:
+def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Deviation]:
     """Cut, or UNCUT -> the largest difference of the answers that pass it.  The first case also passes every pair of cuts."""
-    found: dict[int, list[Difference]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
+    found: dict[int, list[Deviation]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
     for number, case in enumerate(cases):
         for exit, expected in case.by_exit(len(engine.manifest.exit_ends)).items():
             for cut, difference in _routes(engine, variant, case.inputs, exit, expected, with_pairs=number == 0):
@@ -54,37 +54,37 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Di
     return {cut: largest(differences) for cut, differences in found.items()}
 
 
-def largest(differences: Sequence[Difference]) -> Difference:
+def largest(differences: Sequence[Deviation]) -> Deviation:
     """The largest relative and absolute difference, and an error if there is one."""
-    return Difference(*map(max, zip(Difference(), *differences, strict=True)))
+    return Deviation(*map(max, zip(Deviation(), *differences, strict=True)))
 
 
-def difference_of(found: Tensors, expected: Tensors) -> Difference:
+def difference_of(found: Tensors, expected: Tensors) -> Deviation:
     """The largest differences between two answers.  NaN and infinity must be at the same places."""
     if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
-        return Difference(math.inf, math.inf)
+        return Deviation(math.inf, math.inf)
     return largest([_difference(one, other) for one, other in zip(found, expected, strict=True)])
 
 
-def _difference(found: np.ndarray, expected: np.ndarray) -> Difference:
+def _difference(found: np.ndarray, expected: np.ndarray) -> Deviation:
     if np.array_equal(found, expected, equal_nan=found.dtype.kind == "f"):
-        return Difference()
+        return Deviation()
     finite = np.isfinite(expected)
     if not (np.isfinite(found[finite]).all() and np.array_equal(found[~finite], expected[~finite], equal_nan=True)):
-        return Difference(math.inf, math.inf, "NaN or infinity is at other places")
+        return Deviation(math.inf, math.inf, "NaN or infinity is at other places")
     values = expected[finite].astype(np.float64)
     errors = np.abs(found[finite] - values)
     scales = np.abs(values) + np.abs(values).mean() + np.finfo(np.float32).eps
-    return Difference(float((errors / scales).max()) if found.dtype.kind == "f" else math.inf, float(errors.max()))
+    return Deviation(float((errors / scales).max()) if found.dtype.kind == "f" else math.inf, float(errors.max()))
 
 
 def _routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
-) -> Iterator[tuple[int, Difference]]:
+) -> Iterator[tuple[int, Deviation]]:
     """The last cut of each way to an exit, and the difference of its answer.  A pair is left out if its first cut alone does harm."""
     end = engine.manifest.exit_ends[exit]
 
-    def through(*cuts: int) -> Difference:
+    def through(*cuts: int) -> Deviation:
         tensors = [tensor.copy() for tensor in inputs]  # some operators change their inputs
         start = 0
         try:
@@ -93,7 +93,7 @@ def _routes(
                 start = cut
             return difference_of(engine.run(variant, start, end, exit, tensors), expected)
         except Exception as exc:  # noqa: BLE001  # ONNX Runtime's exceptions have no common base
-            return Difference(math.inf, math.inf, str(exc))
+            return Deviation(math.inf, math.inf, str(exc))
 
     uncut = through()
     yield UNCUT, uncut

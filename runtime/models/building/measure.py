@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+import timeit
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,12 +21,24 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
-from drlctl.runtime.models.building.reference import measure_references
 from drlctl.runtime.pictures import PictureFiles
 from drlctl.runtime.transport.codecs.payload import pack
 
+NUM_ROUNDS = 60
+MIN_ROUNDS = 10
+MAX_S = 10.0
+"""Large networks get fewer rounds, so that the measurement takes about this long."""
+NUM_REPEATS = 5
+"""Consecutive runs of a segment.  The first one is not measured, because it fills the caches."""
+NUM_DECODED = 40
+"""Number of pictures whose decoding is timed."""
+MAX_PARAMETERS = 16
+"""Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
+MAX_EARLY_EXIT_LOSS = 0.005
+"""Largest loss of validation accuracy through early exits."""
 
-class Evaluation(NamedTuple):
+
+class VariantQuality(NamedTuple):
     """The quality of one variant's answers."""
 
     results: ExitResults
@@ -32,12 +46,12 @@ class Evaluation(NamedTuple):
     """Of each exit, 0..1."""
 
 
-def evaluate(engine: Engine, examples: Examples) -> dict[str, Evaluation]:
+def evaluate(engine: Engine, examples: Examples) -> dict[str, VariantQuality]:
     """Variant -> quality of each exit's answers to labelled examples."""
     return {variant: _evaluate_variant(engine, variant, examples) for variant in engine.manifest.variants}
 
 
-def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Evaluation:
+def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> VariantQuality:
     """Only logits of classes have an entropy; for other answers it is 0."""
     ends, kind = engine.manifest.exit_ends, kind_of(engine.manifest)
     reading = engine.manifest.reading
@@ -53,15 +67,7 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Evalu
 
     map_in_threads(answer_example, range(len(examples.labels)))
     right = (scores >= kind.right_from).astype(np.uint8)
-    return Evaluation(ExitResults(correct=right, entropies=entropies), tuple(scores.mean(axis=1).tolist()))
-
-
-NUM_DECODED, DECODE_REPEATS = 40, 5
-"""Number of pictures whose decoding is timed, and of measurements of each."""
-MAX_PARAMETERS = 16
-"""Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
-MAX_EARLY_EXIT_LOSS = 0.005
-"""Largest loss of validation accuracy through early exits."""
+    return VariantQuality(ExitResults(correct=right, entropies=entropies), tuple(scores.mean(axis=1).tolist()))
 
 
 def measure(directory: Path, examples: dict[str, Examples]) -> None:
@@ -69,7 +75,7 @@ def measure(directory: Path, examples: dict[str, Examples]) -> None:
     engine = Engine(directory)
     found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
     save_examples(directory, examples, {split: {name: each.results for name, each in found.get(split, {}).items()} for split in examples})
-    references = measure_references(engine, examples[SPLITS[0]].inputs(0))
+    references = _reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
     for name, info in engine.manifest.variants.items():
@@ -86,18 +92,47 @@ def measure(directory: Path, examples: dict[str, Examples]) -> None:
     write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
 
 
-def _parameters(engine: Engine, variant: str, tensors: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
+def _reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
+    """Variant -> (seconds of each stage, seconds of each head), by which emulated tiers are slowed down: medians of several rounds.
+
+    Each round runs all segments, so that other load on the host affects all of them equally.  Within a round the fastest of several runs
+    counts, which other processes disturbed least.
+    """
+    manifest = engine.manifest
+    segments: list[tuple[str, int, int, int | None]] = []
+    for variant in manifest.variants:
+        segments += [(variant, stage, stage + 1, None) for stage in range(manifest.num_stages)]
+        segments += [(variant, end, end, exit) for exit, end in enumerate(manifest.exit_ends)]
+    inputs = {variant: engine.tensors_at_cuts(variant, given) for variant in manifest.variants}
+    rounds, start_s = list[list[float]](), time.perf_counter()
+    while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S):
+        rounds.append([_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
+    seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))
+    return {
+        variant: (
+            tuple(seconds[variant, stage, stage + 1, None] for stage in range(manifest.num_stages)),
+            tuple(seconds[variant, end, end, exit] for exit, end in enumerate(manifest.exit_ends)),
+        )
+        for variant in manifest.variants
+    }
+
+
+def _fastest_s(work: Callable[[], object]) -> float:
+    """The shortest of several consecutive runs."""
+    return min(timeit.repeat(work, number=1, repeat=NUM_REPEATS)[1:])
+
+
+def _parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
     """`VariantInfo.parameters` of a user's network: small tensors without a batch axis, or of integers.  Texts become empty ones."""
     manifest = engine.manifest
     found: dict[str, tuple[int | float, ...]] = {}
-    for cut in range(manifest.num_stages if manifest.own_inputs else 0):
+    for cut, tensors in enumerate(engine.tensors_at_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()):
         for index, tensor in enumerate(tensors):
             is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
             if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
                 found[f"0/{index}"] = (0,)
             elif is_setting and 0 < tensor.size <= MAX_PARAMETERS and tensor.dtype != bool and np.isfinite(tensor).all():
                 found[f"{cut}/{index}"] = tuple(tensor.reshape(-1).tolist())
-        tensors = engine.run(variant, cut, cut + 1, None, tensors)
     return found
 
 
@@ -113,21 +148,11 @@ def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | No
         files = [examples.sent(index)[0] for index in chosen]
     else:
         files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
-    seconds = np.array([_decode_s(manifest, file) for file in files])
+    seconds = np.array([_fastest_s(partial(manifest.decode, file)) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
     slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
     fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
     return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
-
-
-def _decode_s(manifest: Manifest, file: np.ndarray) -> float:
-    """The shortest of several durations."""
-    seconds = []
-    for _ in range(DECODE_REPEATS):
-        started_at_s = time.perf_counter()
-        manifest.decode(file)
-        seconds.append(time.perf_counter() - started_at_s)
-    return min(seconds)
 
 
 def _calibrated(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:

@@ -8,7 +8,6 @@ that ONNX Runtime allocates once per process, but not the code of libraries.
 
 from __future__ import annotations
 
-import argparse
 import gc
 import statistics
 import subprocess
@@ -18,7 +17,7 @@ from pathlib import Path
 import psutil
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import DrlctlError, SystemFailure, UnknownModel, unknown_name
+from drlctl.runtime.errors import SystemFailure, UnknownModel, unknown_name
 from drlctl.runtime.inference.engine import Engine
 
 NUM_LOADS = 3
@@ -37,7 +36,7 @@ def loaded_bytes(directory: Path, variant: str) -> int:
 
 
 def _load_in_new_process(directory: Path, variant: str) -> int:
-    argv = [sys.executable, "-P", "-m", "drlctl.runtime.models.building.memory_use", str(directory), variant]
+    argv = [sys.executable, "-P", "-m", __name__, str(directory), variant]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=LONGEST_LOAD_S)
         return int(done.stdout)
@@ -57,19 +56,5 @@ def growth_bytes(directory: Path, variant: str) -> int:
     return int(process.memory_info().rss - before_bytes)
 
 
-def main(argv: list[str] | None = None) -> int:
-    """`python -m drlctl.runtime.models.building.memory_use DIRECTORY VARIANT`."""
-    parser = argparse.ArgumentParser(prog="python -m drlctl.runtime.models.building.memory_use", description=main.__doc__)
-    parser.add_argument("directory", type=Path)
-    parser.add_argument("variant")
-    arguments = parser.parse_args(argv)
-    try:
-        sys.stdout.write(f"{growth_bytes(arguments.directory, arguments.variant)}\n")
-    except DrlctlError as exc:
-        sys.stderr.write(f"error: {exc}\n")
-        return exc.exit_code
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.stdout.write(f"{growth_bytes(Path(sys.argv[1]), sys.argv[2])}\n")

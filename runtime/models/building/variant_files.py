@@ -22,7 +22,7 @@ from drlctl.runtime.models.graph.weights import detach_weights, detached_names
 Specs = tuple[TensorSpec, ...]
 
 
-class Written(NamedTuple):
+class WrittenVariant(NamedTuple):
     """A variant whose times and accuracies are not yet measured."""
 
     info: VariantInfo
@@ -31,7 +31,7 @@ class Written(NamedTuple):
     """Why the whole network cannot compute several requests at once; empty if it can."""
 
 
-def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str) -> Written:
+def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str) -> WrittenVariant:
     """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
     thin, arrays = detach_weights(graph)
@@ -51,10 +51,10 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
         accuracy={},
         size_bytes=graph.size_bytes,
     )
-    return Written(info, graph.exit_ends, reasons[segment_key(0, graph.num_stages, len(graph.exit_ends) - 1)])
+    return WrittenVariant(info, graph.exit_ends, reasons[segment_key(0, graph.num_stages, len(graph.exit_ends) - 1)])
 
 
-def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> Written:
+def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> WrittenVariant:
     """Write a model as it is, as one stage whose head passes its outputs on.  `inputs`, `outputs`: those of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
     whole = _write(model, directory, f"{name}/whole.onnx", any_batch=False)
@@ -69,7 +69,7 @@ def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory
         accuracy={},
         size_bytes=whole.num_bytes,
     )
-    return Written(info, (1,), "")
+    return WrittenVariant(info, (1,), "")
 
 
 def _write(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:

@@ -1,4 +1,4 @@
-"""Data sets of labelled pictures, built in or from a directory.  Needs the `train` extra.
+"""Data sets of labelled pictures, built in or from a directory.
 
 To support another file format, add a module with `matches(path)` and `load(path)`, and a line to `FORMATS`.
 """
@@ -7,20 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-import msgspec
-
-from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.models.datasets import cifar, folder, idx
 from drlctl.runtime.models.datasets.built_in import BUILT_IN, load_built_in
-from drlctl.runtime.models.datasets.raw_dataset import RawDataset
+from drlctl.runtime.models.datasets.dataset import Dataset
 
-if TYPE_CHECKING:
-    from drlctl.runtime.models.datasets.splitting import SplitSpec
-
-FORMATS: dict[str, tuple[Callable[[Path], bool], Callable[[Path], RawDataset]]] = {
+FORMATS: dict[str, tuple[Callable[[Path], bool], Callable[[Path], Dataset]]] = {
     "cifar": (cifar.matches, cifar.load),
     "folder": (folder.matches, folder.load),
     "idx": (idx.matches, idx.load),
@@ -28,29 +22,22 @@ FORMATS: dict[str, tuple[Callable[[Path], bool], Callable[[Path], RawDataset]]] 
 """File format -> (function that recognises it in a directory, function that reads it)."""
 
 
-class Dataset(msgspec.Struct, frozen=True, kw_only=True):
-    """Classes, and disjoint examples of the splits "train", "validation" and "test"."""
+def load_dataset(source: str | Path, seed: int = 0) -> Dataset:
+    """Load a built-in data set by name, or one from a directory, with all three splits.  The same files and seed give the same ones.
 
-    classes: tuple[str, ...]
-    splits: dict[str, Examples]
-
-
-def load_dataset(source: str | Path, spec: SplitSpec | None = None) -> Dataset:
-    """Load a built-in data set by name, or one from a directory.  The same files and `spec` give the same splits.
-
-    Raises InvalidDataset if the directory does not exist, has no data set or several, or has invalid files.
+    Raises InvalidDataset if the directory does not exist, has no data set or several, or has invalid files; MissingExtra.
     """
     if str(source) in BUILT_IN:
-        classes, splits = load_built_in(str(source), spec.seed if spec is not None else 0)
-        return Dataset(classes=classes, splits=splits)
+        with needs_extra("train", f"the data set {source}"):
+            return load_built_in(str(source), seed)
     path = Path(source)
     check_exists(path)
     if path.is_file():
         raise InvalidDataset(f"{path} is a file, but a network is trained on a folder of labelled pictures; give the folder")
     found = FORMATS[detect(path)][1](path)
-    from drlctl.runtime.models.datasets.splitting import SplitSpec, complete_splits  # imports scikit-learn, which takes seconds
-
-    return Dataset(classes=found.classes, splits=complete_splits(found.parts, spec or SplitSpec()))
+    with needs_extra("train", f"dividing {path}"):
+        from drlctl.runtime.models.datasets.splitting import complete_splits  # imports scikit-learn, which takes seconds
+    return Dataset(classes=found.classes, splits=complete_splits(found.splits, seed))
 
 
 def check_exists(path: Path) -> None:

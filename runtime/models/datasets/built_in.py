@@ -19,8 +19,8 @@ from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.files import cache_dir, write_atomically
-from drlctl.runtime.models.datasets.raw_dataset import PARTS
-from drlctl.runtime.models.spec.fingerprints import code
+from drlctl.runtime.models.datasets.dataset import PARTS, Dataset
+from drlctl.runtime.models.spec.fingerprints import read_source
 
 BUILT_IN = ("digits",)
 """Names of the modules in this package that have CLASSES and `load_splits(seed)`."""
@@ -30,46 +30,43 @@ _LIBRARIES = ("scikit-learn", "pillow", "numpy")
 log = logging.getLogger(__name__)
 
 
-def load_built_in(name: str, seed: int) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, and the examples of "train", "validation" and "test", of a data set in BUILT_IN.
-
-    The same seed gives the same splits.  Logs a warning if the cache cannot be written.
-    """
+def load_built_in(name: str, seed: int) -> Dataset:
+    """A data set in BUILT_IN.  The same seed gives the same splits.  Logs a warning if the cache cannot be written."""
     path = _path(name, seed)
     cached = _read(path)
     if cached is not None:
         return cached
     module = importlib.import_module(f"drlctl.runtime.models.datasets.{name}")
-    classes, splits = module.CLASSES, module.load_splits(seed)
+    dataset = Dataset(classes=module.CLASSES, splits=module.load_splits(seed))
     try:
-        write_atomically(path, _packed(classes, splits))
+        write_atomically(path, _packed(dataset))
     except OSError as exc:
         log.warning("cannot write %s: %s; loading the data set will take seconds each time", path, exc.strerror)
-    return classes, splits
+    return dataset
 
 
 def _path(name: str, seed: int) -> Path:
     """The cache file, which depends on the seed, the code and the versions of libraries."""
     digest, here = hashlib.sha256(), Path(__file__).parent
     for source in (f"{name}.py", *_SOURCES):
-        digest.update(code((here / source).read_text(encoding="utf-8")).encode())
+        digest.update(read_source((here / source).read_bytes()).sha256.encode())
     digest.update(" ".join(map(version, _LIBRARIES)).encode())
     return cache_dir() / "datasets" / f"{name}-{seed}-{digest.hexdigest()[:16]}.npz"
 
 
-def _packed(classes: tuple[str, ...], splits: dict[str, Examples]) -> bytes:
+def _packed(dataset: Dataset) -> bytes:
     file = io.BytesIO()
-    arrays = {f"{kind}_{part}": getattr(splits[part], kind) for part in PARTS for kind in ("images", "labels")}
-    np.savez(file, allow_pickle=False, classes=np.array(classes), **arrays)
+    arrays = {f"{kind}_{part}": getattr(dataset.splits[part], kind) for part in PARTS for kind in ("images", "labels")}
+    np.savez(file, allow_pickle=False, classes=np.array(dataset.classes), **arrays)
     return file.getvalue()
 
 
-def _read(path: Path) -> tuple[tuple[str, ...], dict[str, Examples]] | None:
+def _read(path: Path) -> Dataset | None:
     """Read a cache file.  Returns None if it does not exist or is damaged."""
     try:
         with path.open("rb") as file, NpzFile(file, allow_pickle=False) as arrays:
             splits = {part: Examples(images=arrays[f"images_{part}"], labels=arrays[f"labels_{part}"]) for part in PARTS}
-            return tuple(arrays["classes"].tolist()), splits
+            return Dataset(classes=tuple(arrays["classes"].tolist()), splits=splits)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as exc:

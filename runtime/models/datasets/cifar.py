@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.models.datasets.raw_dataset import RawDataset
+from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.pictures import check_size
 
 SHAPE = (3, 32, 32)
@@ -28,7 +28,7 @@ def matches(path: Path) -> bool:
     return any(path.glob(TRAIN_PATTERN))
 
 
-def load(path: Path) -> RawDataset:
+def load(path: Path) -> Dataset:
     """Read "train" from all training batches in the order of their names, and "test" if it exists.  Raises InvalidDataset."""
     batches = sorted(path.glob(TRAIN_PATTERN))
     if not batches:
@@ -36,7 +36,7 @@ def load(path: Path) -> RawDataset:
     parts = {"train": _read(batches)}
     if (path / TEST_NAME).is_file():
         parts["test"] = _read([path / TEST_NAME])
-    return RawDataset(classes=_class_names(path / CLASSES_NAME), parts=parts)
+    return Dataset(classes=_class_names(path / CLASSES_NAME), splits=parts)
 
 
 def parse_records(data: bytes, name: object) -> Examples:

@@ -18,7 +18,7 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.files import visible
-from drlctl.runtime.models.datasets.raw_dataset import RawDataset
+from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.pictures import Mode, are_grey, find_pictures, read_pictures
 
 _PART_NAMES = {"train": "train", "validation": "validation", "val": "validation", "test": "test"}
@@ -33,11 +33,11 @@ def matches(path: Path) -> bool:
     return len(_class_names(_folders(path)["train"])) > 1
 
 
-def load(path: Path) -> RawDataset:
+def load(path: Path) -> Dataset:
     """Read all splits.  Classes are the sorted names of the subfolders for training.  Raises InvalidDataset."""
     classes, listed = list_pictures(path)
     mode: Mode = "L" if are_grey([file for pictures in listed.values() for file, _ in pictures]) else "RGB"
-    return RawDataset(classes=classes, parts={part: _read(pictures, mode) for part, pictures in listed.items()})
+    return Dataset(classes=classes, splits={part: _read(pictures, mode) for part, pictures in listed.items()})
 
 
 def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, ...], dict[str, Pictures]]:

@@ -23,7 +23,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.models.datasets.raw_dataset import RawDataset
+from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.pictures import check_size
 
 UNSIGNED_BYTE = 8
@@ -37,7 +37,7 @@ def matches(path: Path) -> bool:
     return _find(path, "train-images", 3) is not None
 
 
-def load(path: Path) -> RawDataset:
+def load(path: Path) -> Dataset:
     """Read "train", and "test" if it exists.  The names of classes are numbers.  Raises InvalidDataset."""
     parts = {}
     for part, prefix in _PREFIXES.items():
@@ -49,7 +49,7 @@ def load(path: Path) -> RawDataset:
     if "train" not in parts:
         raise InvalidDataset(f"{path} has no train-images-idx3-ubyte")
     num_classes = int(max(part.labels.max(initial=0) for part in parts.values())) + 1
-    return RawDataset(classes=tuple(str(number) for number in range(num_classes)), parts=parts)
+    return Dataset(classes=tuple(str(number) for number in range(num_classes)), splits=parts)
 
 
 def read_idx(path: Path, num_dims: int) -> np.ndarray:

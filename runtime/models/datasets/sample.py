@@ -1,4 +1,4 @@
-"""A sample of a user's pictures, sounds or arrays, for the calibration and evaluation of a trained network."""
+"""The examples of a model: its whole data set, a sample of a user's pictures, sounds or arrays, or random inputs."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.examples import Examples, draw_examples
+from drlctl.runtime.artifacts.manifest import payload_bytes
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import detect, folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import LABELS, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
-from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds, read_sound
+from drlctl.runtime.models.datasets.dataset import PARTS
+from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
+from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
 
 if TYPE_CHECKING:
@@ -33,16 +35,27 @@ MAX_STORED_BYTES = 100 << 20
 """Limit for the files of a part that are kept with the model, if they are more than MIN_STORED."""
 MIN_STORED = 20
 NO_LABEL = -1
+NUM_RANDOM_EXAMPLES = 64
+MIN_RANDOM_EXAMPLES = 4
+MAX_RANDOM_BYTES = 16 << 20
+"""Limit for the random inputs of a part, if they are more than MIN_RANDOM_EXAMPLES."""
 
 
-def load_sample(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, and examples of "train", "validation" and "test", prepared as specified.  Without labels, the labels are -1.
+def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """Classes, and the examples of "train", "validation" and "test", prepared as specified.  Without labels, the labels are -1.
 
-    `most`: read at most so many files for each part.
-    Raises InvalidDataset if there are no pictures, or if a class is not among those of the specification.
+    `most`: read at most so many files for each part.  Other data are always read as a whole, which takes little time.
+    Raises InvalidDataset if the data cannot be read, have changed since the specification was made, or have other classes.
     """
+    if spec.dataset is None:
+        return (), _without_data(spec)
+    if spec.data_sha256 is not None and hash_data(Path(spec.dataset)) != spec.data_sha256:
+        raise InvalidDataset(f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build` again")
+    if spec.is_trained_here and spec.pictures is None:
+        dataset = load_dataset(spec.dataset, spec.fit.seed)
+        return dataset.classes, dataset.splits
     if is_array_file(spec.dataset):
-        return _sample_arrays(spec)
+        return _sample_arrays(spec, Path(spec.dataset))
     is_sound = spec.sampling_rate_hz > 0
     if spec.labels == "data" and not is_sound and (spec.dataset in BUILT_IN or detect(Path(spec.dataset)) != "folder"):
         dataset, sizes = load_dataset(spec.dataset), SIZES | ({"train": None} if spec.is_trained_here else {})
@@ -53,8 +66,8 @@ def load_sample(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
             outputs = output_of_folders(classes, spec.classes)
             parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
     else:
-        find = find_all_sounds if is_sound else find_all_pictures
-        classes, parts = (), {"test": [(file, NO_LABEL) for file in find(Path(spec.dataset))]}
+        files = find_sounds(Path(spec.dataset), "**/*") if is_sound else find_all_pictures(Path(spec.dataset))
+        classes, parts = (), {"test": [(file, NO_LABEL) for file in files]}
     total = sum(map(len, parts.values()))
     limits = {part: most or (SHARES[part] * total if spec.is_trained_here else size) for part, size in SIZES.items()}
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
@@ -64,25 +77,27 @@ def load_sample(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
     }
 
 
-def load_arrays(path: Path, types: Sequence[TensorType]) -> Examples:
-    """All examples in a file of arrays, without labels.  Raises InvalidDataset."""
-    first, *further = by_example(read_arrays(path, [own.name for own in types]), types, path)
-    return Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further))
+def _without_data(spec: ModelSpec) -> dict[str, Examples]:
+    """The inputs in the specification's example file, or else random ones."""
+    if spec.example is not None:
+        arrays = read_arrays(Path(spec.example), [own.name for own in spec.own_inputs])
+        first, *further = by_example(arrays, spec.own_inputs, spec.example)
+        return dict.fromkeys(PARTS, Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further)))
+    rng = np.random.default_rng(spec.fit.seed)
+    num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, payload_bytes(spec.inputs.values()))))
+    return {part: draw_examples(spec.inputs.values(), num, rng) for part in PARTS}
 
 
-def _sample_arrays(spec: ModelSpec) -> tuple[tuple[str, ...], dict[str, Examples]]:
+def _sample_arrays(spec: ModelSpec, path: Path) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """Classes, which are empty if neither the file nor the specification names them, and examples of each part."""
-    path = Path(spec.dataset)
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
     first, *further = by_example(found, spec.own_inputs, path)
     labels = np.full(len(first), NO_LABEL, dtype=np.int64) if found.labels is None or spec.labels == "network" else found.labels
     chosen = _choose({"train": list(range(len(first)))}, SIZES, np.random.default_rng(spec.fit.seed))
-    return spec.classes or found.classes, {
-        part: Examples(images=first[rows], labels=labels[rows], further=tuple(each[rows] for each in further))
-        for part, rows in chosen.items()
-    }
+    every = Examples(images=first, labels=labels, further=tuple(further))
+    return spec.classes or found.classes, {part: every.rows(np.array(rows)) for part, rows in chosen.items()}
 
 
 def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
@@ -138,9 +153,8 @@ def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
     """`as_files`: keep the files, which requests send and which need less memory.  Else they are decoded once."""
     files, labels = zip(*pictures, strict=True)
     if spec.sampling_rate_hz:
-        sounds = np.stack(
-            [read_sound(file, spec.input.shape, spec.sampling_rate_hz, standardise=spec.standardises_sounds) for file in files]
-        )
+        samples = (read_samples(file, spec.sampling_rate_hz) for file in files)
+        sounds = np.stack([fit_samples(each, spec.input.shape, standardise=spec.standardises_sounds) for each in samples])
         return Examples(images=sounds, labels=np.array(labels, dtype=np.int64))
     _, channels, height, width = spec.input.shape
     frame = Frame(height, width, spec.pictures or PictureSpec())
@@ -156,4 +170,4 @@ def _first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:
     if examples.images.shape[1:] != spec.input.shape:
         got, expected = (list(shape) for shape in (examples.images.shape[1:], spec.input.shape))
         raise InvalidDataset(f"pictures of {spec.dataset} have the shape {got}, and the network's input has {expected}")
-    return Examples(images=examples.images[:size], labels=examples.labels[:size])
+    return examples.rows(slice(size))

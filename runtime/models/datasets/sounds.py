@@ -17,14 +17,9 @@ MIN_VARIANCE = 1e-7
 """Added to the variance of a sound that is standardised.  Source: Wav2Vec2FeatureExtractor of transformers."""
 
 
-def find_sounds(folder: Path) -> list[Path]:
-    """Sorted sound files directly in a folder, recognised by their suffix.  Empty if the folder does not exist."""
-    return [file for file in visible(folder) if file.suffix.lower() == SUFFIX and file.is_file()]
-
-
-def find_all_sounds(folder: Path) -> list[Path]:
-    """Sorted sound files in a folder and below."""
-    return [file for file in visible(folder, "**/*") if file.suffix.lower() == SUFFIX and file.is_file()]
+def find_sounds(folder: Path, pattern: str = "*") -> list[Path]:
+    """Sorted sound files in a folder, recognised by their suffix.  Empty if the folder does not exist."""
+    return [file for file in visible(folder, pattern) if file.suffix.lower() == SUFFIX and file.is_file()]
 
 
 def read_rate_hz(file: Path) -> int:
@@ -53,11 +48,6 @@ def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool 
     kept = samples[: len(fitted)]
     fitted[: len(kept)] = (kept - kept.mean()) / np.sqrt(kept.var() + MIN_VARIANCE) if standardise and len(kept) else kept
     return fitted.reshape(shape)
-
-
-def read_sound(file: Path, shape: Sequence[int], rate_hz: int, *, standardise: bool = False) -> np.ndarray:
-    """`read_samples`, then `fit_samples`."""
-    return fit_samples(read_samples(file, rate_hz), shape, standardise=standardise)
 
 
 def _read(file: Path) -> tuple[int, np.ndarray]:

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""ONNX graphs: reading a user's file, finding cuts, and extracting segments."""

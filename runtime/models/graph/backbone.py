@@ -16,8 +16,8 @@ import msgspec
 import onnx
 
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.basics import read_by
 from drlctl.runtime.models.graph.masks import RANDOM, recomputed_masks
-from drlctl.runtime.models.graph.staged_graph import read_by
 
 ANSWER_KEY = "drlctl.answer"
 """Key of a graph's metadata that marks its outputs as one answer, such as the entries of a dictionary."""

@@ -10,15 +10,17 @@ results alone and in a batch.  A segment whose shapes are variable already needs
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 
 import numpy as np
 import onnx
 import onnxruntime as ort
 from onnx import numpy_helper
 
+from drlctl.runtime.artifacts.examples import random_tensor
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.sessions import sample
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.basics import drop_unused
 from drlctl.runtime.models.graph.staged_graph import check_well_formed, has_fixed_shape
 from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, trial_session
 
@@ -73,8 +75,7 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
 
     Raises InvalidConfig if an input or output has no leading dimension of 1, or if a constant in the graph fixes the batch size.
     """
-    model = onnx.ModelProto()
-    model.CopyFrom(segment)
+    model = deepcopy(segment)
     del model.graph.value_info[:]  # these shapes have a batch of one; they are inferred anew below
     expected = [_open(value) for value in (*model.graph.input, *model.graph.output)][len(model.graph.input) :]
     _keep_first_axis(model)
@@ -100,7 +101,10 @@ def check_batch_axis(
     Floats may differ by 1e-4 of the largest value, and quantised values by one step, because kernels for batches add in another order.
     """
     session = trial_session(single, weights)
-    rows, alone = _runnable(typical, session, num_rows)
+    try:
+        rows, alone = _run_rows(typical, session, num_rows, ANY_INTEGER)
+    except InvalidConfig:  # integers may be indices of a small table
+        rows, alone = _run_rows(typical, session, num_rows, ANY_INDEX)
     try:
         together = _run(
             session if batched is single else trial_session(batched, weights),
@@ -123,15 +127,8 @@ def check_batch_axis(
 Rows = list[list[np.ndarray]]
 
 
-def _runnable(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int) -> tuple[Rows, Rows]:
-    """Random rows that the model accepts, and its results.  Integers may be indices of a small table, so 0 and 1 are tried too."""
-    try:
-        return _run_rows(specs, session, num_rows, ANY_INTEGER)
-    except InvalidConfig:
-        return _run_rows(specs, session, num_rows, ANY_INDEX)
-
-
 def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int, limits: tuple[int, int]) -> tuple[Rows, Rows]:
+    """Random rows, and their results.  Raises InvalidConfig if the model does not take them."""
     rng = np.random.default_rng(0)
     rows = [[_sample(spec, rng, *limits) for spec in specs] for _ in range(num_rows)]
     try:
@@ -154,11 +151,8 @@ def _shape(value: onnx.ValueInfoProto) -> list[int | str]:
 
 
 def _keep_first_axis(model: onnx.ModelProto) -> None:
-    """Replace the constant target shapes [1, ...] of Reshape nodes by [0, ...].
-
-    Shapes that are no longer used are removed, because ONNX Runtime warns of them whenever the segment is loaded.
-    """
-    graph, replaced = model.graph, set[str]()
+    """Replace the constant target shapes [1, ...] of Reshape nodes by [0, ...]."""
+    graph = model.graph
     weights = {weight.name: weight for weight in graph.initializer}
     for node in graph.node:
         if node.op_type != "Reshape" or node.input[0] in weights or node.input[1] not in weights:
@@ -172,23 +166,14 @@ def _keep_first_axis(model: onnx.ModelProto) -> None:
         target[0] = 0
         name = f"{node.output[0]}_shape"
         graph.initializer.append(numpy_helper.from_array(target, name))
-        replaced.add(node.input[1])
         node.input[1] = name
-    for name in replaced - _names_read(graph):
-        graph.initializer.remove(weights[name])
-
-
-def _names_read(graph: onnx.GraphProto) -> set[str]:
-    """Names of the tensors that the graph, or a graph inside its nodes, uses or returns."""
-    inner = [attribute.g for node in graph.node for attribute in node.attribute if attribute.HasField("g")]
-    own = {name for node in graph.node for name in node.input} | {value.name for value in graph.output}
-    return own.union(*map(_names_read, inner))
+    drop_unused(graph)
 
 
 def _sample(spec: TensorSpec, rng: np.random.Generator, lowest: int, highest: int) -> np.ndarray:
     dtype = np.dtype(spec.dtype)
     if dtype.kind not in "iu":
-        return sample(spec, rng)
+        return random_tensor(spec, rng)
     info = np.iinfo(dtype)
     return rng.integers(max(info.min, lowest), min(info.max, highest), size=spec.shape, endpoint=True).astype(dtype)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 import msgspec
@@ -21,6 +21,7 @@ from drlctl.runtime.artifacts.manifest import payload_bytes
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.backbone import find_backbone
+from drlctl.runtime.models.graph.basics import shapes_of, values_of
 from drlctl.runtime.models.graph.masks import unbounded_tensors
 from drlctl.runtime.models.graph.staged_graph import tensor_spec
 from drlctl.runtime.models.graph.trial import observe
@@ -78,7 +79,7 @@ MIDDLE_FRACTION = 0.25
 """A gap is split at the smallest cut that leaves at least this share of it on both sides."""
 
 
-class Candidate(msgspec.Struct, frozen=True, kw_only=True):
+class CutPoint(msgspec.Struct, frozen=True, kw_only=True):
     """A possible cut of the backbone."""
 
     position: int
@@ -94,15 +95,15 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """Exits that branch off here."""
 
 
-def find_cuts(graph: onnx.GraphProto) -> tuple[Candidate, ...]:
+def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
     """All possible cuts whose tensors can be sent, from the input to the last exit's head.
 
     `graph`: has inferred shapes, and its outputs are the exits' logits, shallowest first.  Raises InvalidModel if exits do not branch off
     at rising depths, if the tensors at an exit cannot be sent, or if there is no cut.
     """
     backbone = find_backbone(graph)
-    values = {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
-    shapes = {name: _shape(value) for name, value in values.items()} | {weight.name: tuple(weight.dims) for weight in graph.initializer}
+    values = values_of(graph)
+    shapes = shapes_of(graph)
     exits = {at: exit for exit, at in enumerate(backbone.branches)}
     fused = _inside_quantised_layers(graph, backbone.nodes)
     found, flops = [], 0
@@ -113,7 +114,7 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[Candidate, ...]:
         if specs is not None and (required or (len(specs) <= MAX_CUT_TENSORS and fused.isdisjoint(tensors))):
             leaving = (exits[position],) if position in exits else ()
             size = payload_bytes(specs)
-            found.append(Candidate(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
+            found.append(CutPoint(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
         flops += node_flops(backbone.nodes[position], shapes)
     if found[-1].exits or not found[-1].position:
         raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
@@ -128,12 +129,12 @@ def _inside_quantised_layers(graph: onnx.GraphProto, nodes: Sequence[onnx.NodePr
     return (results & computed) | {node.output[0] for node in nodes if node.op_type == "DequantizeLinear"}
 
 
-def choose_cuts(candidates: Sequence[Candidate], max_stages: int = MAX_STAGES, required: Collection[int] = ()) -> tuple[Candidate, ...]:
+def choose_cuts(candidates: Sequence[CutPoint], max_stages: int = MAX_STAGES) -> tuple[CutPoint, ...]:
     """Choose at most `max_stages` + 1 candidates with small tensors and similar FLOPs between them, in their order.
 
-    The first candidate, those at exits, and the positions in `required` are always chosen.  Raises InvalidModel if these are too many.
+    The first and the last candidate, and those at exits, are always chosen.  Raises InvalidModel if these are too many.
     """
-    wanted = {candidates[0].position, candidates[-1].position, *required}
+    wanted = {candidates[0].position, candidates[-1].position}
     fixed = [candidate for candidate in candidates if candidate.exits or candidate.position in wanted]
     if len(fixed) - 1 > max_stages:
         raise InvalidModel(f"the cuts at the exits make {len(fixed) - 1} stages, at most {max_stages} are allowed; increase max_stages")
@@ -144,7 +145,7 @@ def choose_cuts(candidates: Sequence[Candidate], max_stages: int = MAX_STAGES, r
     return tuple(chosen)
 
 
-def _not_dominated(candidates: Sequence[Candidate], fixed: Sequence[Candidate]) -> list[Candidate]:
+def _not_dominated(candidates: Sequence[CutPoint], fixed: Sequence[CutPoint]) -> list[CutPoint]:
     """The candidates for which no other one has at most as many bytes and about the same FLOPs.
 
     Among equals the last one is kept.  It is after the activation, which ONNX Runtime fuses with the operator before it.
@@ -157,7 +158,7 @@ def _not_dominated(candidates: Sequence[Candidate], fixed: Sequence[Candidate]) 
     return kept
 
 
-def _fill_widest_gap(chosen: Sequence[Candidate], good: Sequence[Candidate]) -> Candidate | None:
+def _fill_widest_gap(chosen: Sequence[CutPoint], good: Sequence[CutPoint]) -> CutPoint | None:
     """The best cut in the widest gap in FLOPs that has a candidate."""
     for before, after in sorted(pairwise(chosen), key=lambda gap: gap[0].flops - gap[1].flops):
         inside = [candidate for candidate in good if before.position < candidate.position < after.position]
@@ -170,10 +171,6 @@ def _fill_widest_gap(chosen: Sequence[Candidate], good: Sequence[Candidate]) -> 
         middle = (before.flops + after.flops) / 2
         return min(inside, key=lambda each: (abs(each.flops - middle), each.num_bytes, -each.position))
     return None
-
-
-def _shape(value: onnx.ValueInfoProto) -> tuple[int, ...]:
-    return tuple(extent.dim_value for extent in value.type.tensor_type.shape.dim)
 
 
 def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, required: bool) -> tuple[TensorSpec, ...] | None:
@@ -203,7 +200,7 @@ def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, r
 # An example shows them only if it has padding.  So constants such as minus infinity are also followed through the graph, up to the softmax.
 
 
-def finite_cuts(model: onnx.ModelProto, candidates: Sequence[Candidate], examples: Sequence[np.ndarray]) -> tuple[Candidate, ...]:
+def finite_cuts(model: onnx.ModelProto, candidates: Sequence[CutPoint], examples: Sequence[np.ndarray]) -> tuple[CutPoint, ...]:
     """The candidates whose tensors are finite for every input.  `examples`: one array for each input of the model, with inferred shapes.
 
     Raises InvalidModel if the graph does not run, or if tensors at the input or at an exit are not finite for the examples.

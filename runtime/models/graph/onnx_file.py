@@ -10,6 +10,7 @@ import heapq
 import math
 import tempfile
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import get_args
@@ -23,8 +24,8 @@ from onnx import TensorProto, external_data_helper, helper, version_converter
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import DType
+from drlctl.runtime.models.graph.basics import read_by, shapes_of
 from drlctl.runtime.models.graph.cut_points import node_flops
-from drlctl.runtime.models.graph.staged_graph import read_by
 from drlctl.runtime.models.graph.trial import FATAL, trial_session
 
 MIN_OPSET = 13
@@ -46,8 +47,7 @@ def read_graph(path: Path) -> onnx.ModelProto:
         raise InvalidModel(f"{path} has ONNX Runtime's own format, which drlctl cannot read; give the ONNX file from which it was made")
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
-        outside = [tensor for tensor in _tensors(model.graph) if external_data_helper.uses_external_data(tensor)]
-        for tensor in outside:
+        for tensor in filter(external_data_helper.uses_external_data, _tensors(model.graph)):
             _read_external(tensor, path)
         if model.ByteSize() > MAX_BYTES:
             raise ValueError(f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed")
@@ -58,6 +58,15 @@ def read_graph(path: Path) -> onnx.ModelProto:
     del model.graph.output[:]
     model.graph.output.extend(outputs.values())
     return model
+
+
+def external_files(path: Path) -> set[str]:
+    """Names of the files in which an ONNX file has its weights.  Raises InvalidModel."""
+    try:
+        model = onnx.load(path, format="protobuf", load_external_data=False)
+    except Exception as exc:  # exceptions of the file system and of protobuf have no common base
+        raise InvalidModel(f"{path} is not an ONNX file: {exc}") from exc
+    return {entry.value for tensor in _tensors(model.graph) for entry in tensor.external_data if entry.key == "location"}
 
 
 def _tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
@@ -142,9 +151,7 @@ def precision(model: onnx.ModelProto) -> str:
 def graph_size(model: onnx.ModelProto) -> tuple[int, int]:
     """Number of parameters, and FLOPs for one input.  Operators count only if the model has their shapes."""
     graph = model.graph
-    values = (*graph.value_info, *graph.output, *graph.input)
-    shapes = {value.name: tuple(max(0, extent.dim_value) for extent in value.type.tensor_type.shape.dim) for value in values}
-    shapes |= {tensor.name: tuple(tensor.dims) for tensor in graph.initializer}
+    shapes = shapes_of(graph)
     num_parameters = sum(math.prod(tensor.dims) for tensor in _tensors(graph) if tensor.data_type in _WEIGHTS)
     return num_parameters, sum(node_flops(node, shapes) for node in graph.node)
 
@@ -158,7 +165,7 @@ def without_maps(model: onnx.ModelProto) -> onnx.ModelProto:
     zipped = {node.output[0] for node in model.graph.node if node.op_type == "ZipMap"}
     if zipped.isdisjoint(value.name for value in model.graph.output):
         return model
-    model = _copy(model)
+    model = deepcopy(model)
     for node in model.graph.node:
         if node.op_type == "ZipMap":
             node.CopyFrom(helper.make_node("Identity", node.input, node.output))
@@ -177,7 +184,7 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
     Quantised and float16 files are not folded, because ONNX Runtime would rewrite them for this processor.
     Raises the errors of ONNX Runtime.
     """
-    model = _copy(model)
+    model = deepcopy(model)
     own = inputs_of(model)
     del model.graph.value_info[:], model.graph.input[:]
     model.graph.input.extend(own)  # weights that are also inputs could be replaced, so nothing that depends on them would be folded
@@ -200,11 +207,11 @@ def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.M
 
     A run shows them also where ONNX cannot infer them: for operators of other domains, and for shapes that depend on values.
     """
-    model = _copy(model)
+    model = deepcopy(model)
     del model.graph.value_info[:]
     feed = {value.name: tensor for value, tensor in zip(model.graph.input, example, strict=True)}
     types = _element_types(model) | {value.name: value.type.tensor_type.elem_type for value in model.graph.input}
-    probe = _copy(model)
+    probe = deepcopy(model)
     del probe.graph.output[:]
     probe.graph.node.extend(helper.make_node("Shape", [name], [f"drlctl_shape_{number}"]) for number, name in enumerate(types))
     probe.graph.output.extend(onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types)))
@@ -218,18 +225,12 @@ def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.M
 
 def _element_types(model: onnx.ModelProto) -> dict[str, int]:
     """Name -> ONNX's element type, of each tensor that an operator computes."""
-    probe = _copy(model)
+    probe = deepcopy(model)
     del probe.graph.output[:]
     probe.graph.output.extend(onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name)
     outputs = trial_session(probe, optimised=False).get_outputs()
     names = {value.name: value.type.removeprefix("tensor(").removesuffix(")") for value in outputs if value.type.startswith("tensor(")}
     return {name: TensorProto.DataType.Value(kind.upper()) for name, kind in names.items()}
-
-
-def _copy(model: onnx.ModelProto) -> onnx.ModelProto:
-    copy = onnx.ModelProto()
-    copy.CopyFrom(model)
-    return copy
 
 
 def _sort(graph: onnx.GraphProto) -> None:

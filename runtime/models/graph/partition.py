@@ -10,7 +10,7 @@ import onnx
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.backbone import exit_outputs, find_backbone
-from drlctl.runtime.models.graph.cut_points import MAX_STAGES, Candidate, choose_cuts, find_cuts, finite_cuts
+from drlctl.runtime.models.graph.cut_points import MAX_STAGES, CutPoint, choose_cuts, find_cuts, finite_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 SCOPES_KEY = "pkg.torch.onnx.name_scopes"
@@ -35,7 +35,7 @@ def stage(
 
 def find_stages(
     model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
-) -> tuple[tuple[Candidate, ...], tuple[Candidate, ...]]:
+) -> tuple[tuple[CutPoint, ...], tuple[CutPoint, ...]]:
     """All possible cuts, and the chosen ones.  Arguments and errors as for `stage`."""
     candidates = find_cuts(model.graph)
     if examples:
@@ -43,7 +43,7 @@ def find_stages(
     return candidates, cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
 
 
-def stage_at(model: onnx.ModelProto, cuts: Sequence[Candidate], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
+def stage_at(model: onnx.ModelProto, cuts: Sequence[CutPoint], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
     """Cut a graph at `cuts`, beginning with the input.  The last exit's head is after the last cut."""
     outputs = exit_outputs(model.graph)
     ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {len(outputs) - 1: len(cuts) - 1}
@@ -53,7 +53,7 @@ def stage_at(model: onnx.ModelProto, cuts: Sequence[Candidate], declared: Sequen
     return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))], declared)
 
 
-def cuts_after(graph: onnx.GraphProto, candidates: Sequence[Candidate], names: Sequence[str]) -> tuple[Candidate, ...]:
+def cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Sequence[str]) -> tuple[CutPoint, ...]:
     """The input, and the cut after the last node of each named submodule, such as "features.3".
 
     Raises InvalidModel for an unknown submodule, and for a place that cannot be cut.

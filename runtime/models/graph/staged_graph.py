@@ -8,6 +8,7 @@ graph, the tensors do not separate it.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from copy import deepcopy
 from functools import cached_property
 
 import msgspec
@@ -16,6 +17,7 @@ from onnx import helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.basics import read_by, values_of
 
 IR_VERSION = 10
 """ONNX IR version of the segments.  ONNX Runtime 1.18 and later can load it."""
@@ -72,8 +74,7 @@ class StagedGraph:
     @property
     def size_bytes(self) -> int:
         """Size of the whole graph with its weights, in the form in which segments are stored."""
-        model = onnx.ModelProto()
-        model.CopyFrom(self.model)
+        model = deepcopy(self.model)
         del model.graph.value_info[:]
         _strip(model.graph)
         return int(model.ByteSize())
@@ -127,8 +128,7 @@ class StagedGraph:
         body = [node for index, node in enumerate(self.model.graph.node) if index in nodes]
         out_values = []
         for name in outputs:
-            value = onnx.ValueInfoProto()
-            value.CopyFrom(self._allowed(name))
+            value = deepcopy(self._allowed(name))
             if name in inputs:  # a skip connection past this segment; ONNX needs a node between input and output
                 value.name = f"{name}_passed"
                 body.append(helper.make_node("Identity", [name], [value.name]))
@@ -170,12 +170,10 @@ class StagedGraph:
     @cached_property
     def _inferred(self) -> dict[str, onnx.ValueInfoProto]:
         """The shapes that follow from the declared inputs."""
-        model = onnx.ModelProto()
-        model.CopyFrom(self.model)
+        model = deepcopy(self.model)
         del model.graph.value_info[:], model.graph.input[:], model.graph.output[:]
         model.graph.input.extend(self.declared)
-        graph = onnx.shape_inference.infer_shapes(model, data_prop=True).graph
-        return {value.name: value for value in (*graph.value_info, *graph.input)}
+        return values_of(onnx.shape_inference.infer_shapes(model, data_prop=True).graph)
 
     @cached_property
     def _producers(self) -> dict[str, int]:
@@ -187,18 +185,7 @@ class StagedGraph:
 
     @cached_property
     def _values(self) -> dict[str, onnx.ValueInfoProto]:
-        graph = self.model.graph
-        return {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
-
-
-def read_by(node: onnx.NodeProto) -> list[str]:
-    """Names of the tensors that an operator reads.  The bodies of If, Loop and Scan can read tensors from outside."""
-    names = list(node.input)
-    for body in (attribute.g for attribute in node.attribute if attribute.HasField("g")):
-        own = {value.name for value in (*body.input, *body.initializer)} | {name for inner in body.node for name in inner.output}
-        used = [*(name for inner in body.node for name in read_by(inner)), *(value.name for value in body.output)]
-        names += [name for name in used if name not in own]
-    return names
+        return values_of(self.model.graph)
 
 
 def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
@@ -216,8 +203,7 @@ def _strip(graph: onnx.GraphProto) -> None:
 
 def check_well_formed(model: onnx.ModelProto) -> None:
     """Raise onnx's ValidationError unless the model is valid.  External weights count as inputs, because onnx would open their files."""
-    checked = onnx.ModelProto()
-    checked.CopyFrom(model)
+    checked = deepcopy(model)
     weights = [tensor for tensor in model.graph.initializer if tensor.data_location == onnx.TensorProto.EXTERNAL]
     kept = [tensor for tensor in model.graph.initializer if tensor.data_location != onnx.TensorProto.EXTERNAL]
     del checked.graph.initializer[:]

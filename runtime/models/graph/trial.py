@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from types import MappingProxyType
 
 import numpy as np
 import onnx
 import onnxruntime as ort
 from onnx import helper
+
+from drlctl.runtime.models.graph.basics import values_of
 
 Inputs = Sequence[np.ndarray]
 """All inputs of one request, with a batch of one."""
@@ -50,11 +53,10 @@ def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inp
 
     Errors as for `trial_session`.
     """
-    known = {value.name: value for value in (*model.graph.value_info, *model.graph.output, *model.graph.input)}
+    known = values_of(model.graph)
     inputs = [value.name for value in model.graph.input]
     for group in _groups([known[name] for name in names if name not in inputs]):
-        opened = onnx.ModelProto()
-        opened.CopyFrom(model)
+        opened = deepcopy(model)
         del opened.graph.output[:]
         opened.graph.output.extend(group)
         session, wanted = trial_session(opened), [value.name for value in group]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import onnx
@@ -11,9 +11,6 @@ import onnx
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.trial import trial_session
-
-if TYPE_CHECKING:
-    from torch import nn
 
 Untouched = Callable[[Sequence[np.ndarray]], dict[str, np.ndarray]]
 """The model's own inputs -> its outputs by name, as messages carry them.  Raises InvalidModel if the model fails."""
@@ -41,20 +38,6 @@ def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
             ) from exc
         return {name: _table(value, classes[name]) if name in classes else to_message(value) for name, value in found.items()}
 
-    return run
-
-
-def in_pytorch(network: nn.Module) -> Untouched:
-    """A module, which is switched to evaluation mode."""
-    import torch
-
-    from drlctl.runtime.models.learn.export import check_outputs, name_tensors
-
-    def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-        answer = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change
-        return {name: tensor.numpy(force=True) for name, tensor in name_tensors(answer).items()}
-
-    network.eval()
     return run
 
 

@@ -6,6 +6,8 @@ With S stages there are S(S+1)/2 segments, and a weight is in about S^2/4 of the
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import numpy as np
 import onnx
 from onnx import numpy_helper
@@ -21,8 +23,7 @@ _DTYPES = frozenset(("float32", "float16", "int8", "uint8", "int32", "int64"))
 
 def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarray]]:
     """Replace large weights by external references.  Returns the new graph and the weights by name."""
-    model = onnx.ModelProto()
-    model.CopyFrom(graph.model)
+    model = deepcopy(graph.model)
     arrays = {}
     for tensor in model.graph.initializer:
         array = numpy_helper.to_array(tensor)

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""PyTorch networks: training, early exits, compression, and the export to ONNX.  Needs the `train` extra."""

@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.narrowing import add_narrow_layer
-from drlctl.runtime.models.learn.pruning import Importance, has_batch_norm, prune
+from drlctl.runtime.models.learn.pruning import prune
 from drlctl.runtime.models.learn.train import Progress, Teacher, seeded, train_network
 from drlctl.runtime.models.networks.pixels import LowResolution
 from drlctl.runtime.pictures import is_picture
@@ -34,7 +34,7 @@ FINE_TUNING_RATE = 0.5
 WIDTH_STEPS = 64
 
 
-class Trained(msgspec.Struct, frozen=True, kw_only=True):
+class TrainedNetwork(msgspec.Struct, frozen=True, kw_only=True):
     """A trained network with its training data and settings."""
 
     network: nn.Module
@@ -44,7 +44,6 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
     train: Examples
     fit: FitSpec
     exit_weights: tuple[float, ...] | None = None
-    flip: bool = False
 
     @property
     def example(self) -> torch.Tensor:
@@ -52,44 +51,28 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
         return torch.from_numpy(self.train.images[0])
 
 
-def dense(trained: Trained, progress: Progress | None = None) -> nn.Module:
-    """Return the network as it is."""
-    return trained.network
-
-
-def lowres(trained: Trained, progress: Progress | None = None, *, factor: int = 2) -> nn.Module:
-    """The network behind a layer that reduces the resolution by `factor`, fine-tuned.
+def lowres(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
+    """The network behind a layer that halves the resolution, fine-tuned.
 
     Raises InvalidConfig for a network that accepts only one picture size.
     """
-    network = LowResolution(copy.deepcopy(trained.network), factor)
+    network = LowResolution(copy.deepcopy(trained.network))
     try:
         network.eval()(trained.example)
     except RuntimeError as exc:
-        raise InvalidConfig(f"{type(trained.network).__name__} does not work at 1/{factor} of the resolution: {exc}") from exc
+        raise InvalidConfig(f"{type(trained.network).__name__} does not work at half the resolution: {exc}") from exc
     _fine_tune(network, trained, progress)
     return network
 
 
-def pruned(
-    trained: Trained,
-    progress: Progress | None = None,
-    *,
-    flops_share: float = 0.5,
-    importance: Importance | None = None,
-    round_to: int = 8,
-) -> nn.Module:
-    """The network without its least important channels, fine-tuned; see `prune`.
-
-    `importance`: by default "batch_norm", or "l1" for a network without batch normalisation.
-    """
-    importance = importance or ("batch_norm" if has_batch_norm(trained.network) else "l1")
-    network = prune(trained.network, trained.example, flops_share=flops_share, importance=importance, round_to=round_to)
+def pruned(trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.5) -> nn.Module:
+    """The network without its least important channels, fine-tuned; see `prune`."""
+    network = prune(trained.network, trained.example, flops_share=flops_share)
     _fine_tune(network, trained, progress)
     return network
 
 
-def robust(trained: Trained, progress: Progress | None = None) -> nn.Module:
+def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
     """The network fine-tuned on pictures that went through lossy codecs.  Frozen layers stay frozen.
 
     Raises InvalidConfig if the input is no picture.
@@ -99,21 +82,16 @@ def robust(trained: Trained, progress: Progress | None = None) -> nn.Module:
             f"a robust variant needs pictures, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}"
         )
     network = copy.deepcopy(trained.network)
-    train_network(
-        network,
-        trained.train,
-        _fine_tuning(trained.fit),
-        exit_weights=trained.exit_weights,
-        flip=trained.flip,
-        distort=recompress,
-        progress=progress,
-    )
+    with seeded(trained.fit.seed):
+        train_network(
+            network, trained.train, _fine_tuning(trained.fit), exit_weights=trained.exit_weights, distort=recompress, progress=progress
+        )
     return network
 
 
-def narrow(trained: Trained, progress: Progress | None = None, *, num_narrow: int = 64, factor: int = 2) -> nn.Module:
-    """The network with a narrow layer, trained as long as the original.  Arguments and errors as for `add_narrow_layer`."""
-    network = add_narrow_layer(trained.network, num_narrow, factor)
+def narrow(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
+    """The network with a narrow layer, trained as long as the original.  Errors as for `add_narrow_layer`."""
+    network = add_narrow_layer(trained.network)
     _teach(network, trained, trained.fit, progress)
     return network
 
@@ -129,7 +107,7 @@ def recompress(images: torch.Tensor) -> torch.Tensor:
     return torch.from_numpy(np.concatenate(decoded))
 
 
-def slim(trained: Trained, progress: Progress | None = None, *, flops_share: float = 0.25) -> nn.Module:
+def slim(trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.25) -> nn.Module:
     """The widest network of the same factory with at most `flops_share` of the FLOPs, trained from scratch by distillation.
 
     Raises InvalidConfig if even the narrowest network has more.
@@ -144,17 +122,10 @@ def slim(trained: Trained, progress: Progress | None = None, *, flops_share: flo
     raise InvalidConfig(f"no width of the factory has at most {flops_share:.0%} of the FLOPs; give a larger share")
 
 
-FORMS: dict[str, Callable[..., nn.Module]] = {
-    "dense": dense,
-    "robust": robust,
-    "narrow": narrow,
-    "lowres": lowres,
-    "pruned": pruned,
-    "slim": slim,
-}
+FORMS: dict[str, Callable[..., nn.Module]] = {"robust": robust, "narrow": narrow, "lowres": lowres, "pruned": pruned, "slim": slim}
 
 
-def _fine_tune(network: nn.Module, trained: Trained, progress: Progress | None) -> None:
+def _fine_tune(network: nn.Module, trained: TrainedNetwork, progress: Progress | None) -> None:
     network.requires_grad_(True)  # frozen layers too, because their inputs or widths have changed
     _teach(network, trained, _fine_tuning(trained.fit), progress)
 
@@ -164,6 +135,7 @@ def _fine_tuning(fit: FitSpec) -> FitSpec:
     return msgspec.structs.replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
 
 
-def _teach(network: nn.Module, trained: Trained, spec: FitSpec, progress: Progress | None) -> None:
+def _teach(network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None) -> None:
     teacher = Teacher(network=trained.network)
-    train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=teacher, flip=trained.flip, progress=progress)
+    with seeded(spec.seed):
+        train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=teacher, progress=progress)

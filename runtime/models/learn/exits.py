@@ -27,11 +27,11 @@ from drlctl.runtime.models.learn.export import trace
 from drlctl.runtime.models.learn.transfer import mark_new
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class ExitPlace(msgspec.Struct, frozen=True, kw_only=True):
     """A place where a classifier can branch off."""
 
     name: str
-    """Name of the operator whose output is the live tensor, for the argument `at` of `add_exits`."""
+    """Name of the operator whose output is the live tensor."""
     compute_fraction: float
     """Share of the network's FLOPs up to this place."""
     shape: tuple[int, ...]
@@ -52,26 +52,21 @@ class ExitHead(nn.Module):
         return logits
 
 
-def add_exits(
-    module: nn.Module, example: torch.Tensor, *, at: int | Sequence[str], num_classes: int | None = None, seed: int = 0
-) -> fx.GraphModule:
-    """Add early exits to `module`.  The result returns a list of logits [N, num_classes], and shares the module's weights.
+def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 0) -> fx.GraphModule:
+    """Add `count` early exits, spread evenly over the FLOPs.  The result returns a list of logits, and shares the module's weights.
 
-    `at`: a number of exits, which are spread evenly over the FLOPs, or names from `find_places(module, example)`.
     `seed`: of the new classifiers' weights, which need training.
-    Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits, or has no such places.
+    Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits [N, num_classes], or has too few places.
     """
     traced, run = _trace(module, example)
-    found = run.num_classes
-    if num_classes not in {None, found}:
-        raise InvalidConfig(f"num_classes is {num_classes}, but {type(module).__name__} returns {found} logits")
     nodes = {node.name: node for node in traced.graph.nodes}
-    chosen = _choose(_places(traced.graph, run), at)
+    places = _places(traced.graph, run)
+    chosen = [places[index] for index in spread([place.compute_fraction for place in places], count)]
     logits = []
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         for number, place in enumerate(chosen):
-            traced.add_submodule(f"exit_head_{number}", mark_new(ExitHead(place.shape, found)))
+            traced.add_submodule(f"exit_head_{number}", mark_new(ExitHead(place.shape, run.num_classes)))
             with traced.graph.inserting_after(nodes[place.name]):
                 logits.append(traced.graph.call_module(f"exit_head_{number}", (nodes[place.name],)))
     output = traced.graph.output_node()
@@ -80,7 +75,7 @@ def add_exits(
     return traced
 
 
-def find_places(module: nn.Module, example: torch.Tensor) -> list[Place]:
+def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:
     """The places where `add_exits` can add an exit, in order.  Raises InvalidConfig like `add_exits`."""
     traced, run = _trace(module, example)
     return _places(traced.graph, run)
@@ -119,7 +114,7 @@ def _trace(module: nn.Module, example: torch.Tensor) -> tuple[fx.GraphModule, _R
     return traced, run
 
 
-def _places(graph: fx.Graph, run: _Run) -> list[Place]:
+def _places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
     nodes = list(graph.nodes)
     order = {node: index for index, node in enumerate(nodes)}
     last_use = {node: max((order[user] for user in node.users), default=-1) for node in run.tensors}
@@ -129,34 +124,22 @@ def _places(graph: fx.Graph, run: _Run) -> list[Place]:
         done += run.flops[node]
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
         later = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
-        if live == {node} and done > 0 and later > 1 and _can_classify(run.tensors[node]):
-            alone.append(Place(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
+        if live == {node} and done > 0 and later > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
+            alone.append(ExitPlace(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
     groups = groupby(alone, key=lambda place: place.compute_fraction)
     return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]
 
 
-def _can_classify(tensor: torch.Tensor) -> bool:
-    return tensor.dim() >= 2 and tensor.is_floating_point()
+def spread(fractions: Sequence[float], count: int) -> list[int]:
+    """Rising indices of the `count` places that are closest to equal shares of the FLOPs.  `fractions`: the share before each place.
 
-
-def _choose(places: list[Place], at: int | Sequence[str]) -> list[Place]:
-    """The places named in `at` in the network's order; for a number, those closest to equal shares of the FLOPs."""
-    if isinstance(at, int):
-        if not 1 <= at <= len(places):
-            raise InvalidConfig(f"cannot add {at} exits; this network has places for 1..{len(places)}")
-        return _spread(places, at)
-    if not at or len(set(at)) != len(at) or not set(at) <= {place.name for place in places}:
-        raise InvalidConfig(f"exits must be at different places out of {', '.join(place.name for place in places)}, got {list(at)}")
-    return [place for place in places if place.name in at]
-
-
-def _spread(places: list[Place], count: int) -> list[Place]:
-    chosen: list[Place] = []
-    first = 0
+    Raises InvalidConfig if there are fewer places.
+    """
+    if not 1 <= count <= len(fractions):
+        raise InvalidConfig(f"cannot add {count} exits; this network has places for 1..{len(fractions)}")
+    chosen = [-1]
     for number in range(count):
         target = (number + 1) / (count + 1)
-        allowed = range(first, len(places) - (count - 1 - number))
-        index = min(allowed, key=lambda index: abs(places[index].compute_fraction - target))
-        chosen.append(places[index])
-        first = index + 1
-    return chosen
+        allowed = range(chosen[-1] + 1, len(fractions) - (count - 1 - number))
+        chosen.append(min(allowed, key=lambda index: abs(fractions[index] - target)))
+    return chosen[1:]

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import onnx
 import torch
 from torch import fx, nn
@@ -16,6 +17,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.graph.backbone import mark_as_one_answer
+from drlctl.runtime.models.graph.untouched import Untouched
 
 OPSET = 18
 """ONNX operator set that torch's exporter writes without a conversion."""
@@ -120,6 +122,17 @@ def check_outputs(network: nn.Module, example: Example) -> Any:
     if not name_tensors(answer):
         raise InvalidModel(f"{type(network).__name__} must return tensors, got {type(answer).__name__} without any")
     return answer
+
+
+def in_pytorch(network: nn.Module) -> Untouched:
+    """A module as the untouched model.  It is switched to evaluation mode."""
+
+    def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
+        answer = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change
+        return {name: tensor.numpy(force=True) for name, tensor in name_tensors(answer).items()}
+
+    network.eval()
+    return run
 
 
 def _reason(exc: BaseException) -> str:

@@ -7,7 +7,9 @@ Source: Alain & Bengio, "Understanding intermediate layers using linear classifi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
+from copy import deepcopy
 
 import msgspec
 import numpy as np
@@ -15,11 +17,13 @@ import onnx
 import torch
 from onnx import TensorProto, helper, numpy_helper
 
-from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.artifacts.examples import Examples, sample_indices
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.graph.backbone import exit_outputs, find_backbone
+from drlctl.runtime.models.graph.basics import channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts, finite_cuts
-from drlctl.runtime.models.graph.trial import Inputs, trial_session
+from drlctl.runtime.models.graph.trial import Inputs, observe
+from drlctl.runtime.models.learn.exits import spread
 
 MAX_FITTED = 2000
 """Largest number of examples to which the classifiers are fitted."""
@@ -37,8 +41,6 @@ class Feature(msgspec.Struct, frozen=True, kw_only=True):
     tensor: str
     axes: tuple[int, ...]
     """Axes over which it is averaged: rows and columns, or tokens."""
-    width: int
-    """Number of features after that."""
     compute_fraction: float
     """Share of the network's FLOPs before it."""
 
@@ -49,11 +51,10 @@ def add_graph_exits(model: onnx.ModelProto, examples: Examples, num_exits: int, 
     Raises InvalidConfig if the graph has another output, or too few features.
     """
     chosen = choose_features(model, examples.inputs(0), num_exits)
-    index = np.linspace(0, len(examples.labels) - 1, min(len(examples.labels), MAX_FITTED)).round().astype(np.int64)
-    values = _pooled(model, chosen, (examples.inputs(each) for each in index))
+    index = sample_indices(len(examples.labels), MAX_FITTED)
+    values = _pooled(model, chosen, [examples.inputs(each) for each in index])
     labels = torch.from_numpy(examples.labels[index])
-    extended = onnx.ModelProto()
-    extended.CopyFrom(model)
+    extended = deepcopy(model)
     outputs = []
     for number, (feature, pooled) in enumerate(zip(chosen, values, strict=True)):
         weight, bias = _fit(torch.from_numpy(pooled), labels, num_classes)
@@ -69,14 +70,7 @@ def choose_features(model: onnx.ModelProto, example: Inputs, num_exits: int) -> 
     if len(exit_outputs(model.graph)) > 1 or len(model.graph.output) > 1:
         raise InvalidConfig(f"exits can be added to a network with one output of logits, and this one has {len(model.graph.output)}")
     found = find_features(model, example)
-    if not 1 <= num_exits <= len(found):
-        raise InvalidConfig(f"cannot add {num_exits} exits; this network has places for 1..{len(found)}")
-    chosen: list[Feature] = []
-    for number in range(num_exits):
-        target, left = (number + 1) / (num_exits + 1), found[: len(found) - (num_exits - 1 - number)]
-        chosen.append(min(left, key=lambda each: abs(each.compute_fraction - target)))
-        found = found[found.index(chosen[-1]) + 1 :]
-    return chosen
+    return [found[index] for index in spread([feature.compute_fraction for feature in found], num_exits)]
 
 
 def find_features(model: onnx.ModelProto, example: Inputs) -> list[Feature]:
@@ -92,32 +86,20 @@ def find_features(model: onnx.ModelProto, example: Inputs) -> list[Feature]:
             continue
         ((name, spec),) = computed
         if spec.dtype == "float32" and 2 <= len(spec.shape) <= 4 and backbone.born[name] == cut.position:
-            axes = _pooled_axes(spec.shape)
-            width = next(extent for axis, extent in enumerate(spec.shape) if axis and axis not in axes)
-            features[cut.flops] = Feature(tensor=name, axes=axes, width=width, compute_fraction=share)
+            channels = channel_axis(spec.shape)
+            axes = tuple(axis for axis in range(1, len(spec.shape)) if axis != channels)
+            features[cut.flops] = Feature(tensor=name, axes=axes, compute_fraction=share)
     return list(features.values())
 
 
-def _pooled_axes(shape: Sequence[int]) -> tuple[int, ...]:
-    """All axes but the batch and the channels: [N, F], tokens [N, T, F], or pictures [N, C, H, W] or [N, H, W, C]."""
-    if len(shape) < 4:
-        return tuple(range(1, len(shape) - 1))
-    return (1, 2) if shape[1] == shape[2] != shape[3] else (2, 3)
-
-
-def _pooled(model: onnx.ModelProto, features: Sequence[Feature], examples: Iterable[Inputs]) -> list[np.ndarray]:
-    """For each feature its averages, float32 [N, width]."""
-    known = {value.name: value for value in model.graph.value_info}
-    opened = onnx.ModelProto()
-    opened.CopyFrom(model)
-    opened.graph.output.extend(known[feature.tensor] for feature in features)
-    session, names = trial_session(opened), [value.name for value in model.graph.input]
-    wanted = [feature.tensor for feature in features]
-    rows = []
-    for example in examples:
-        values = session.run(wanted, dict(zip(names, example, strict=True)))
-        rows.append([value.mean(feature.axes) for value, feature in zip(values, features, strict=True)])
-    return [np.concatenate(each) for each in zip(*rows, strict=True)]
+def _pooled(model: onnx.ModelProto, features: Sequence[Feature], examples: Sequence[Inputs]) -> list[np.ndarray]:
+    """For each feature its averages, float32 [N, number of channels]."""
+    axes = {feature.tensor: feature.axes for feature in features}
+    rows = defaultdict(list)
+    for values in observe(model, list(axes), examples):
+        for name, value in values.items():
+            rows[name].append(value.mean(axes[name]))
+    return [np.concatenate(rows[name]) for name in axes]
 
 
 def _fit(features: torch.Tensor, labels: torch.Tensor, num_classes: int) -> tuple[np.ndarray, np.ndarray]:

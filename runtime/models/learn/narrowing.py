@@ -17,15 +17,18 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.exits import ExitHead
 from drlctl.runtime.models.learn.transfer import mark_new
 
+NUM_NARROW = 64
+"""Number of channels at the narrowest place."""
+
 
 class NarrowLayer(nn.Module):
-    """Reduces feature maps [N, C, H, W] to a few channels and a lower resolution, and makes maps of the same shape from them."""
+    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution, and makes maps of the same shape from them."""
 
-    def __init__(self, num_channels: int, num_narrow: int, factor: int) -> None:
+    def __init__(self, num_channels: int) -> None:
         super().__init__()
-        self.reduce = nn.Conv2d(num_channels, num_narrow, factor, factor, bias=False)
-        self.normalise, self.clip = nn.BatchNorm2d(num_narrow), nn.ReLU6()
-        self.widen = nn.Conv2d(num_narrow, num_channels, 1)
+        self.reduce = nn.Conv2d(num_channels, NUM_NARROW, 2, 2, bias=False)
+        self.normalise, self.clip = nn.BatchNorm2d(NUM_NARROW), nn.ReLU6()
+        self.widen = nn.Conv2d(NUM_NARROW, num_channels, 1)
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
         """float32 [N, C, H, W] -> float32 [N, C, H, W]"""
@@ -33,7 +36,7 @@ class NarrowLayer(nn.Module):
         return functional.interpolate(self.widen(few), size=maps.shape[2:], mode="nearest")
 
 
-def add_narrow_layer(network: nn.Module, num_narrow: int, factor: int) -> nn.Module:
+def add_narrow_layer(network: nn.Module) -> nn.Module:
     """A copy of the network with a narrow layer before its first early exit.  The layers behind it are trained with it.
 
     Raises InvalidConfig for a network without early exits from `add_exits`, or if the first one is not at feature maps.
@@ -44,7 +47,7 @@ def add_narrow_layer(network: nn.Module, num_narrow: int, factor: int) -> nn.Mod
     narrowed: fx.GraphModule = copy.deepcopy(network)
     name, head = next(iter(heads.items()))
     (maps,) = next(iter(narrowed.graph.find_nodes(op="call_module", target=name))).all_input_nodes
-    narrowed.add_submodule("narrow", mark_new(NarrowLayer(head.classify.in_features, num_narrow, factor)))
+    narrowed.add_submodule("narrow", mark_new(NarrowLayer(head.classify.in_features)))
     with narrowed.graph.inserting_after(maps):
         narrow = narrowed.graph.call_module("narrow", (maps,))
     maps.replace_all_uses_with(narrow, delete_user_cb=lambda user: user is not narrow)

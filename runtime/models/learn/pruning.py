@@ -5,8 +5,8 @@ Song, Mi, Wang, "DepGraph: Towards Any Structural Pruning", CVPR 2023.  The impo
 
     batch_norm   the channels with the smallest scales of batch normalisation in the whole network
                  Source: Liu et al., "Learning Efficient Convolutional Networks through Network Slimming", ICCV 2017, section 3
-    l1, l2       in each layer the same share of channels, those whose filters have the smallest norm
-                 Source: Li et al., "Pruning Filters for Efficient ConvNets", ICLR 2017, section 3.1 (l1; section 4.5 compares l2)
+    l1           without batch normalisation: in each layer the same share of channels, those whose filters have the smallest norm
+                 Source: Li et al., "Pruning Filters for Efficient ConvNets", ICLR 2017, section 3.1
 """
 
 from __future__ import annotations
@@ -22,26 +22,21 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 
-Importance = Literal["batch_norm", "l1", "l2"]
+Importance = Literal["batch_norm", "l1"]
 
 MAX_LAYER_RATIO = 0.9
 """Largest share of channels that a layer can lose.  Without a limit, a global ranking could remove a whole layer."""
 NUM_BISECTIONS = 10
 
 
-def prune(
-    network: nn.Module, example: torch.Tensor, *, flops_share: float, importance: Importance = "batch_norm", round_to: int = 8
-) -> nn.Module:
+def prune(network: nn.Module, example: torch.Tensor, *, flops_share: float, round_to: int = 8) -> nn.Module:
     """A copy of the network with at most `flops_share` (0..1) of its FLOPs on `example`.
 
     The network maps uint8 [N, C, H, W] to a list of logits.  The copy has its remaining weights and needs fine-tuning.  Numbers of
     channels are rounded to multiples of `round_to` if possible, because kernels work on blocks of 8.  Raises InvalidConfig if no such
     copy is found, or if the network cannot be pruned.
     """
-    if not 0 < flops_share < 1:
-        raise InvalidConfig(f"flops_share must lie between 0 and 1, got {flops_share}")
-    if importance == "batch_norm" and not has_batch_norm(network):
-        raise InvalidConfig(f"{type(network).__name__} has no batch normalisation to rank channels by; use importance 'l1' or 'l2'")
+    importance: Importance = "batch_norm" if any(isinstance(module, _BatchNorm) for module in network.modules()) else "l1"
     target = flops_share * count_flops(network, example)
     low, high = 0.0, 1.0
     best: nn.Module | None = None
@@ -53,21 +48,13 @@ def prune(
         else:
             low = ratio
     if best is None:
-        raise InvalidConfig(
-            f"cannot prune to {flops_share:.0%} of the FLOPs with importance {importance!r} and multiples of {round_to} channels;"
-            " increase flops_share"
-        )
+        raise InvalidConfig(f"cannot prune to {flops_share:.0%} of the FLOPs with multiples of {round_to} channels; increase flops_share")
     return best
 
 
 def check_prunable(network: nn.Module, example: torch.Tensor) -> None:
     """Raise InvalidConfig if the network cannot be pruned.  It need not be trained."""
     remove_channels(network, example, ratio=0.5, importance="l1")
-
-
-def has_batch_norm(network: nn.Module) -> bool:
-    """Whether the network has batch normalisation."""
-    return any(isinstance(module, _BatchNorm) for module in network.modules())
 
 
 def remove_channels(network: nn.Module, example: torch.Tensor, *, ratio: float, importance: Importance, round_to: int = 1) -> nn.Module:
@@ -92,22 +79,17 @@ def remove_channels(network: nn.Module, example: torch.Tensor, *, ratio: float, 
 def _pruner(
     network: nn.Module, example: torch.Tensor, ratio: float, importance: Importance, round_to: int, num_classes: int
 ) -> torch_pruning.pruner.BasePruner:
+    is_global = importance == "batch_norm"
     return torch_pruning.pruner.BasePruner(
         network,
         example,
-        importance=_importance(importance),
-        global_pruning=importance == "batch_norm",
+        importance=torch_pruning.importance.BNScaleImportance() if is_global else torch_pruning.importance.MagnitudeImportance(p=1),
+        global_pruning=is_global,
         pruning_ratio=ratio,
         max_pruning_ratio=MAX_LAYER_RATIO,
         ignored_layers=_classifiers(network, num_classes),
         round_to=round_to,
     )
-
-
-def _importance(name: Importance) -> torch_pruning.importance.Importance:
-    if name == "batch_norm":
-        return torch_pruning.importance.BNScaleImportance()
-    return torch_pruning.importance.MagnitudeImportance(p=int(name[1]))
 
 
 def _classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:

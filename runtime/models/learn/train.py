@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
-import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
@@ -58,57 +57,68 @@ class Teacher(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(f"a teacher needs temperature > 0 and share in 0..1, got {self.temperature} and {self.share}")
 
 
-def fit_network(
-    make: Callable[[], nn.Module],
-    train: Examples,
-    spec: FitSpec,
-    *,
-    exit_weights: Sequence[float] | None = None,
-    progress: Progress | None = None,
-) -> nn.Module:
-    """Make a network and train it.  `spec.seed` also determines its initial weights.  Other arguments and errors as for `train_network`."""
-    with seeded(spec.seed):
-        network = make()
-        _run(network, train, spec, exit_weights, None, spec.flip, progress or _silent)
-    return network
-
-
 def train_network(
-    network: nn.Module,
+    whole: nn.Module,
     train: Examples,
     spec: FitSpec,
     *,
     exit_weights: Sequence[float] | None = None,
     teacher: Teacher | None = None,
-    flip: bool = False,
     distort: Distortion | None = None,
     progress: Progress | None = None,
 ) -> None:
-    """Train a network in place: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
+    """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
 
-    `exit_weights`: weights of the exits' losses, by default 1.  `flip`: mirror pictures at random.  `distort`: applied to the pictures of
-    each batch after the augmentation.  `progress`: called with the completed share after each batch.  The network is in evaluation mode
-    afterwards, and torch's random generator is as before.
-    Training on CPUs is faster in the channels-last memory format.
+    It draws from torch's random generator, so call it inside `seeded`.  On CPUs, it is faster in the channels-last memory format.
+    `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the pictures of each batch after the augmentation.
+    `progress`: called with the completed share after each batch.
     Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
     """
-    with seeded(spec.seed):
-        _run(network, train, spec, exit_weights, teacher, flip, progress or _silent, distort)
+    images, labels = torch.from_numpy(train.array[:, 0]), torch.from_numpy(train.labels)
+    num_batches = len(labels) // spec.batch_size
+    if num_batches < 1:
+        raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
+    height, width = _training_size(whole, images) if spec.photographs else images.shape[2:]
+    change = partial(_random_parts, size=(height, width)) if spec.photographs else partial(_shifted, limit=spec.max_shift_pixels)
+    frozen, network = split_frozen(whole, images[:1, :, :height, :width])
+    groups = parameter_groups(network, spec.learning_rate, spec.new_layers_factor)
+    optimiser = torch.optim.AdamW(groups)
+    num_steps = spec.epochs * num_batches
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps)
+
+    def prepare(batch: torch.Tensor) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
+        changed = batch if distort is None else distort(batch)
+        return changed, frozen(changed)
+
+    set_training_mode(network)
+    order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
+    jobs = ((index, _mirrored(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
+    for step, (index, (batch, features)) in enumerate(_ahead(prepare, jobs), start=1):
+        optimiser.zero_grad()
+        loss = objective(network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features)
+        torch.autograd.backward(loss)
+        optimiser.step()
+        schedule.step()
+        if progress is not None:
+            progress(step / num_steps)
+    whole.eval()
 
 
 def objective(
-    network: Callable[[torch.Tensor], Any],
+    network: Callable[..., Any],
     batch: torch.Tensor,
     labels: torch.Tensor,
     exit_weights: Sequence[float] | None = None,
     teacher: Teacher | None = None,
     label_smoothing: float = 0.0,
+    features: Sequence[torch.Tensor] = (),
 ) -> torch.Tensor:
     """The loss of one batch, as in the formula of the module.
 
-    `network` returns logits [N, num_classes], or a list with those of each exit.  Raises InvalidConfig like `train_network`.
+    `network` returns logits [N, num_classes], or a list with those of each exit.  `features`: its further arguments, the results of
+    frozen layers.  Raises InvalidConfig like `train_network`.
     """
-    output = network(batch)
+    output = network(batch, *features)
     losses = _losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
     return losses @ _weights(exit_weights, len(losses))
 
@@ -131,50 +141,6 @@ def one_thread() -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(before)
-
-
-def _on_features(network: nn.Module, features: tuple[torch.Tensor, ...]) -> Callable[[torch.Tensor], Any]:
-    """The network with the results of its frozen layers."""
-    return lambda images: network(images, *features)
-
-
-def _run(
-    whole: nn.Module,
-    train: Examples,
-    spec: FitSpec,
-    exit_weights: Sequence[float] | None,
-    teacher: Teacher | None,
-    flip: bool,
-    progress: Progress,
-    distort: Distortion | None = None,
-) -> None:
-    images, labels = torch.from_numpy(train.array[:, 0]), torch.from_numpy(train.labels)
-    num_batches = len(labels) // spec.batch_size
-    if num_batches < 1:
-        raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
-    height, width = _training_size(whole, images) if spec.photographs else images.shape[2:]
-    change = partial(_random_parts, size=(height, width)) if spec.photographs else partial(_shifted, limit=spec.max_shift_pixels)
-    frozen, network = split_frozen(whole, images[:1, :, :height, :width])
-    groups = parameter_groups(network, spec.learning_rate, spec.new_layers_factor)
-    optimiser = torch.optim.AdamW(groups)
-    num_steps = spec.epochs * num_batches
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps)
-
-    def prepare(batch: torch.Tensor) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
-        changed = batch if distort is None else distort(batch)
-        return changed, frozen(changed)
-
-    set_training_mode(network)
-    order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
-    jobs = ((index, _mirrored(change(images[index])) if flip else change(images[index])) for indices in order for index in indices)
-    for step, (index, (batch, features)) in enumerate(_ahead(prepare, jobs), start=1):
-        optimiser.zero_grad()
-        loss = objective(_on_features(network, features), batch, labels[index], exit_weights, teacher, spec.label_smoothing)
-        torch.autograd.backward(loss)
-        optimiser.step()
-        schedule.step()
-        progress(step / num_steps)
-    whole.eval()
 
 
 def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
@@ -262,26 +228,3 @@ def seeded(seed: int) -> Iterator[None]:
     with one_thread(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         yield
-
-
-def _silent(share: float) -> None:
-    """Ignore the progress."""
-
-
-BATCH_SIZE = 250
-
-
-def exit_logits(network: nn.Module, images: np.ndarray) -> np.ndarray:
-    """The logits of all exits, float32 [E, N, num_classes], for images uint8 [N, 1, C, H, W]."""
-    network.eval()
-    with one_thread(), torch.inference_mode():
-        batches = torch.split(torch.from_numpy(images[:, 0]), BATCH_SIZE)
-        parts = [torch.stack(list(network(batch))) for batch in batches]
-        logits: np.ndarray = torch.cat(parts, dim=1).numpy()
-    return logits
-
-
-def exit_accuracies(network: nn.Module, examples: Examples) -> list[float]:
-    """The accuracy of each exit."""
-    answers = exit_logits(network, examples.array).argmax(axis=2)
-    return [float(share) for share in (answers == examples.labels).mean(axis=1)]

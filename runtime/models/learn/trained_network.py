@@ -1,12 +1,11 @@
 """The trained network of a specification, from a new training or from the cache.
 
-The cache key of trained weights contains the code of this module and all its imports (runtime/models/spec/identity.py).  So do not import code
+The cache key of trained weights contains the code of this module and all its imports (spec/identity.py).  So do not import code
 for variants, cuts or measurements here, else each change to it would train every model again.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,28 +17,19 @@ from safetensors.torch import load as load_state
 from safetensors.torch import save as save_state
 from torch import nn
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, draw_examples
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.models.datasets.sample import load_arrays, load_sample
-from drlctl.runtime.models.datasets.splitting import SplitSpec
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Example, KeywordInputs, Untraceable, check_outputs, name_tensors
-from drlctl.runtime.models.learn.train import fit_network, seeded
+from drlctl.runtime.models.learn.train import seeded, train_network
 from drlctl.runtime.models.learn.transfer import freeze_start, replace_head
 from drlctl.runtime.models.networks.factories import call_factory, make_network
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.networks.state_dicts import with_names_of
-from drlctl.runtime.models.spec.fingerprints import hash_data
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec
-
-NUM_RANDOM_EXAMPLES = 64
-MIN_RANDOM_EXAMPLES = 4
-MAX_RANDOM_BYTES = 16 << 20
-"""Limit for the random inputs of a part, if they are more than MIN_RANDOM_EXAMPLES."""
 
 
 class ListedLogits(nn.Module):
@@ -56,30 +46,10 @@ class ListedLogits(nn.Module):
         return [answer] if self.is_tensor else list(name_tensors(answer).values())
 
 
-def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, and the examples of "train", "validation" and "test".  Without a data set, they are the
-    specification's example or random inputs, without classes.
-
-    `most`: read at most so many photographs for each part.  Other data are always read as a whole, which takes little time.
-    Raises InvalidDataset if the data cannot be read, or if they have changed since the specification was made.
-    """
-    if not spec.dataset:
-        if spec.example:
-            return (), dict.fromkeys(("train", *SPLITS), load_arrays(Path(spec.example), spec.own_inputs))
-        rng, further = np.random.default_rng(spec.fit.seed), tuple(spec.further_inputs.values())
-        num_bytes = sum(math.prod(each.shape) * np.dtype(each.dtype).itemsize for each in (spec.input, *further))
-        num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, num_bytes)))
-        return (), {split: draw_examples(spec.input, num, rng, further) for split in ("train", *SPLITS)}
-    if spec.data_sha256 and hash_data(Path(spec.dataset)) != spec.data_sha256:
-        raise InvalidDataset(f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build` again")
-    if spec.pictures is not None or not spec.is_trained_here:
-        return load_sample(spec, most)
-    dataset = load_dataset(spec.dataset, SplitSpec(seed=spec.fit.seed))
-    return dataset.classes, dataset.splits
-
-
-def untrained_network(spec: ModelSpec, num_classes: int, example: Example) -> nn.Module:
+def untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:
     """The untrained network.  `num_classes`: 0 without a data set, or if it is unknown.  Errors as for `trainable_network`."""
+    tensors = [torch.tensor(each) for each in inputs]
+    example = tensors if len(tensors) > 1 else tensors[0]
     if spec.has_labels and not spec.is_untouched and num_classes and isinstance(example, torch.Tensor):
         with seeded(spec.fit.seed):
             return trainable_network(spec, num_classes, example)
@@ -90,6 +60,7 @@ def untrained_network(spec: ModelSpec, num_classes: int, example: Example) -> nn
 
 def own_network(spec: ModelSpec) -> nn.Module:
     """The factory's network with the specification's weights.  It takes all inputs by position.  Raises InvalidModel."""
+    assert spec.factory is not None
     network = _with_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
     names = tuple(spec.inputs if spec.input_name else spec.further_inputs)
     return KeywordInputs(network, names) if names else network
@@ -102,24 +73,17 @@ def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_
 
     Raises InvalidModel if the file has the weights of another network.  Other errors as for `trainable_network`.
     """
-
-    def make() -> nn.Module:
-        return trainable_network(spec, num_classes, torch.from_numpy(train.images[0]))
-
-    if weights_path.is_file():
-        with seeded(spec.fit.seed):  # the factory may draw random values that are not in the state dict
-            network = make().eval()
-        try:
-            network.load_state_dict(load_state(weights_path.read_bytes()))
-        except (SafetensorError, RuntimeError) as exc:
-            raise InvalidModel(f"{weights_path} does not contain the trained weights of {spec.name}: {exc}; delete the file") from exc
-        return network
-    if not spec.fit.epochs:
-        with seeded(spec.fit.seed):
-            return make().eval()
-    network = fit_network(make, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
-    state = {name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()}
-    write_atomically(weights_path, save_state(state))
+    with seeded(spec.fit.seed):  # also for stored weights, because the factory may draw random values that are not in the state dict
+        network = trainable_network(spec, num_classes, torch.from_numpy(train.images[0])).eval()
+        if weights_path.is_file():
+            try:
+                network.load_state_dict(load_state(weights_path.read_bytes()))
+            except (SafetensorError, RuntimeError) as exc:
+                raise InvalidModel(f"{weights_path} does not contain the trained weights of {spec.name}: {exc}; delete the file") from exc
+        elif spec.fit.epochs:
+            train_network(network, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
+            state = {name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()}
+            write_atomically(weights_path, save_state(state))
     return network
 
 
@@ -128,6 +92,7 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
 
     Raises InvalidModel if the network does not fit the data, and InvalidConfig unless there is one weight per exit.
     """
+    assert spec.factory is not None
     arguments = spec.arguments if width == 1.0 else spec.arguments | {"width": width * spec.arguments.get("width", 1.0)}
     network = call_factory(spec.factory, arguments)
     if width == 1.0:
@@ -143,20 +108,16 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
         network = ListedLogits(network, is_tensor=isinstance(results, torch.Tensor))
     shapes = [tuple(tensor.shape) for tensor in name_tensors(results).values()]
     if set(shapes) != {(1, num_classes)}:
-        raise InvalidModel(_wrong_outputs(spec, num_classes, shapes))
+        got = ", ".join(map(str, shapes))
+        raise InvalidModel(f"{spec.factory} must return logits of shape (1, {num_classes}) at each exit for one input, got {got}")
     if len(shapes) > 1 and spec.exit_weights and len(spec.exit_weights) != len(shapes):
         raise InvalidConfig(f"{spec.name}: {len(spec.exit_weights)} exit weights for {len(shapes)} exits; give one each")
     return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # missing in torch's annotations
 
 
-def _wrong_outputs(spec: ModelSpec, num_classes: int, shapes: Sequence[object]) -> str:
-    """The message for a network whose outputs do not fit the classes of the data."""
-    return f"{spec.factory} must return logits of shape (1, {num_classes}) at each exit for one input, got {', '.join(map(str, shapes))}"
-
-
 def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
     """The factory's network with the specification's weights, if it has some."""
-    if not spec.weights:
+    if spec.weights is None:
         return network
     try:
         network.load_state_dict(with_names_of(network, load_state(Path(spec.weights).read_bytes())))
@@ -177,6 +138,6 @@ def _with_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Mod
         if len(name_tensors(network(example))) > 1:
             raise InvalidModel(f"{spec.factory} already has early exits; build it without adding any")
     try:
-        return add_exits(network, example, at=spec.num_exits, seed=spec.fit.seed)
+        return add_exits(network, example, spec.num_exits, spec.fit.seed)
     except Untraceable:
         return network  # the builder adds them to the exported graph

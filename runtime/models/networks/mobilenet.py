@@ -15,7 +15,7 @@ GROUPS = ((1, 16, 1, 1), (6, 24, 2, 1), (6, 32, 3, 2), (6, 64, 4, 2), (6, 96, 3,
 """(expansion, channels, number of blocks, stride of the first block) of each group."""
 
 
-class InvertedResidual(nn.Module):
+class MobileBlock(nn.Module):
     """A 1x1 convolution that expands, a 3x3 depthwise one, and a 1x1 one that projects back, with a skip connection if shapes allow."""
 
     def __init__(self, in_channels: int, out_channels: int, stride: int, expansion: int) -> None:
@@ -40,7 +40,7 @@ def mobilenet(*, channels: int = 3, num_classes: int = 10, width: float = 1.0, g
     for expansion, wanted, blocks, stride in GROUPS[:groups]:
         out = scaled(wanted, width)
         for index in range(blocks):
-            layers.append(InvertedResidual(inside, out, stride if index == 0 else 1, expansion))
+            layers.append(MobileBlock(inside, out, stride if index == 0 else 1, expansion))
             inside = out
     last = scaled(1280, max(1.0, width))
     return nn.Sequential(

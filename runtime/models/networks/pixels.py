@@ -46,14 +46,13 @@ class Normalised(nn.Module):
 
 
 class LowResolution(nn.Module):
-    """A network behind average pooling of `factor` x `factor` pixels.  Incomplete blocks at the border are dropped."""
+    """A network behind average pooling of 2 x 2 pixels.  Incomplete blocks at the border are dropped."""
 
-    def __init__(self, network: nn.Module, factor: int) -> None:
+    def __init__(self, network: nn.Module) -> None:
         super().__init__()
         self.network = network
-        self.factor = factor
 
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
         """uint8 or float32 [N, C, H, W] -> output of the network for the smaller picture"""
-        result: torch.Tensor | list[torch.Tensor] = self.network(functional.avg_pool2d(image.to(torch.float32), self.factor))
+        result: torch.Tensor | list[torch.Tensor] = self.network(functional.avg_pool2d(image.to(torch.float32), 2))
         return result

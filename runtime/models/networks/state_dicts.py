@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping
 from pathlib import Path
 
 import torch
+from safetensors import SafetensorError
+from safetensors.torch import load as load_state
+from safetensors.torch import save as save_state
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
@@ -16,6 +20,18 @@ _WRAPPERS = ("module", "_orig_mod")
 """Parts that DataParallel and torch.compile add to names, at any depth."""
 _LIGHTNING = "model."
 """The usual attribute of a LightningModule for its network."""
+
+
+def as_safetensors(path: Path) -> bytes:
+    """The state dict in a file of safetensors or of `torch.save`.  No code in the file is executed.  Raises InvalidModel."""
+    try:
+        state = load_state(path.read_bytes()) if path.suffix == ".safetensors" else torch.load(path, map_location="cpu", weights_only=True)
+    except (OSError, SafetensorError, RuntimeError, EOFError, pickle.UnpicklingError) as exc:
+        reason = str(exc).partition("\n")[0]
+        raise InvalidModel(
+            f"cannot read weights from {path}: {reason}; save them with torch.save(network.state_dict(), FILE) or as safetensors"
+        ) from exc
+    return save_state(find_state(state, path))
 
 
 def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""What the tensors at a cut reveal about the input."""

@@ -1,7 +1,6 @@
 """Privacy of the tensors at each cut: distance correlation with the input, and quality of reconstructed inputs.
 
-Needs the `train` extra.  See runtime/models/privacy/reconstruction.py for the attack and its assumptions, and runtime/models/privacy/similarity.py for
-distance correlation, NMSE and SSIM.
+Needs the `train` extra.  See reconstruction.py for the attack and its assumptions, and similarity.py for the measures.
 """
 
 from __future__ import annotations
@@ -18,8 +17,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.networks.pixels import WHITE
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec, Method
 from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse, ssim
-from drlctl.runtime.progress import Progress
-from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
+from drlctl.runtime.progress import Progress, silent
 
 LEAKAGE_PICTURES = 200
 """Largest number of pictures for the distance correlation, whose bias depends on it."""
@@ -48,31 +46,22 @@ class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def measure_privacy(
-    engine: Engine,
-    variant: str,
-    own: np.ndarray,
-    unseen: np.ndarray,
-    *,
-    codec: str = IDENTITY,
-    spec: AttackSpec | None = None,
-    progress: Progress | None = None,
+    engine: Engine, variant: str, own: np.ndarray, unseen: np.ndarray, spec: AttackSpec, progress: Progress = silent
 ) -> tuple[CutPrivacy, ...]:
     """Train an attacker for every cut 0..S of a variant with its `own` pictures, and evaluate it on `unseen` ones.
 
-    Both are uint8 [N, 1, C, H, W] and disjoint.  `codec`: the codec of the sent tensors.  At cut 0 the device sends the picture itself.
+    Both are uint8 [N, 1, C, H, W] and disjoint.  At cut 0 the device sends the picture itself.
     For thumbnails, the values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
-    Raises InvalidInput if the inputs are not pictures, and InvalidDecision for an unknown codec.
+    Raises InvalidInput if the inputs are not pictures.
     """
     if own.ndim != 5 or own.dtype != np.uint8:
         raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
-    spec = spec or AttackSpec()
     own, unseen = own[: spec.max_pictures], unseen[:MAX_UNSEEN]
     targets, pictures = (averaged(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
     cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=pictures)]
     for cut in range(1, engine.manifest.num_stages + 1):
-        if progress is not None:
-            progress(f"attacking cut {cut} of {variant}", (cut - 1) / engine.manifest.num_stages)
-        seen, victims = (_crossing(engine, variant, cut, some, codec) for some in (own, unseen))
+        progress(f"attacking cut {cut} of {variant}", (cut - 1) / engine.manifest.num_stages)
+        seen, victims = (_crossing(engine, variant, cut, some) for some in (own, unseen))
         started_s = time.perf_counter()
         attacker = Attacker(seen, targets, spec)
         attack_s = time.perf_counter() - started_s
@@ -91,14 +80,14 @@ def measure_privacy(
     return tuple(cuts)
 
 
-def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray, codec: str) -> list[np.ndarray]:
-    """The tensors at a cut for all pictures, [N, ...] each, after decoding.
+def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray) -> list[np.ndarray]:
+    """The tensors at a cut for all pictures, [N, ...] each.
 
     They are computed from the pictures for every cut, so that only the tensors of one cut are in memory.
     """
 
     def received(picture: np.ndarray) -> list[np.ndarray]:
-        tensors = unpack(pack(engine.run(variant, 0, cut, None, [picture]), codec)).tensors
+        tensors = engine.run(variant, 0, cut, None, [picture])
         if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
             raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the picture")
         return [averaged(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]

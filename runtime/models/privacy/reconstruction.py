@@ -4,8 +4,8 @@ The attacker observes the tensors at the cut, can run the first layers of the ne
 distribution as the victims'.  They train a decoder on pairs of tensors and pictures, and apply it to the observed tensors.  They do not
 need the weights or gradients of the network.
 
-    own pictures    --first layers--> [codec] --decoder--> guess        (loss: mean squared error)
-    unseen pictures --first layers--> [codec] --decoder--> guess        (evaluated by NMSE and SSIM)
+    own pictures    --first layers--> tensors --decoder--> guess        (loss: mean squared error)
+    unseen pictures --first layers--> tensors --decoder--> guess        (evaluated by NMSE and SSIM)
 
 The attacker also tries ridge regression: from the feature maps around each place, which is best at early cuts of large networks, and from
 all tensors together, which is often best at deep cuts.  They use what has the smallest error on held-out pictures.  If everything fails,
@@ -139,10 +139,6 @@ class AttackSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Largest number of the attacker's own pictures."""
     seed: int = 0
 
-    def __post_init__(self) -> None:
-        if min(self.epochs, self.batch_size, self.width, self.max_pictures) < 1 or not 0 < self.learning_rate < math.inf:
-            raise InvalidConfig(f"epochs, batch_size, width, max_pictures and learning_rate must be positive, got {self}")
-
 
 class Decoder(nn.Module):
     """A network from the tensors of a cut, float32 [N, ...] each, to pictures [N, C, H, W] with values of about 0..1."""
@@ -176,7 +172,7 @@ def _input_layer(shape: tuple[int, ...], grid: tuple[int, int], width: int) -> n
 
 
 class Attacker:
-    """The best of two linear inverses and a decoder for one cut."""
+    """The best of two linear inverses and a decoder for one cut.  `method` says which one it is."""
 
     def __init__(self, tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> None:
         """Train on the attacker's own pictures, float32 [N, C, H, W] in 0..1, and their tensors at the cut, [N, ...] each.
@@ -190,18 +186,12 @@ class Attacker:
         scaled, targets = self._scaled(tensors), pictures.astype(np.float32, copy=False)
         seen, others = ([tensor[part] for tensor in scaled] for part in (~held, held))
         linear = LinearInverse(_flat(seen), targets[~held])
-        guesses: list[Guess] = [partial(_guess_linearly, linear, ridge) for ridge in RIDGES]
-        methods: list[Method] = ["linear"] * len(guesses)
+        attacks: list[tuple[Method, Guess]] = [("linear", partial(_guess_linearly, linear, ridge)) for ridge in RIDGES]
         if all(tensor.ndim == 4 for tensor in seen):
             local = LocalInverse(seen, targets[~held])
-            guesses += [partial(local.guess, ridge=ridge) for ridge in LOCAL_RIDGES]
-            methods += ["local"] * len(LOCAL_RIDGES)
-        guesses.append(_decoder(seen, targets[~held], spec))
-        errors = [float(np.mean((guess(others) - targets[held]) ** 2)) for guess in guesses]
-        best = int(np.argmin(errors))
-        self._guess = guesses[best]
-        self.method: Method = [*methods, "decoder"][best]
-        """The best method."""
+            attacks += [("local", partial(local.guess, ridge=ridge)) for ridge in LOCAL_RIDGES]
+        attacks.append(("decoder", _decoder(seen, targets[~held], spec)))
+        self.method, self._guess = attacks[int(np.argmin([np.mean((guess(others) - targets[held]) ** 2) for _, guess in attacks]))]
 
     def guess(self, tensors: list[np.ndarray]) -> np.ndarray:
         """Reconstruct pictures, float32 [N, C, H, W] in 0..1, from their tensors."""

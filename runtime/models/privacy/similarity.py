@@ -29,10 +29,10 @@ def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
     return float(error / variance)
 
 
-def ssim(originals: np.ndarray, guesses: np.ndarray, value_range: float = 1.0) -> float:
-    """Mean structural similarity of pictures [N, C, H, W] with values in [0, value_range]; 1 for equal pictures.
+def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
+    """Mean structural similarity of pictures [N, C, H, W] with values in [0, 1]; 1 for equal pictures.
 
-        SSIM = (2 mx my + c1) (2 cov + c2) / ((mx^2 + my^2 + c1) (vx + vy + c2)),   c = (K * value_range)^2
+        SSIM = (2 mx my + c1) (2 cov + c2) / ((mx^2 + my^2 + c1) (vx + vy + c2)),   c = K^2
 
     Means m, variances v and the covariance are weighted by a Gaussian window, at every position where it is inside the picture.
     Raises InvalidInput if the shapes differ, or if a side is shorter than the window.
@@ -44,9 +44,8 @@ def ssim(originals: np.ndarray, guesses: np.ndarray, value_range: float = 1.0) -
     mean_x, mean_y = _blurred(x), _blurred(y)
     var_x, var_y = _blurred(x * x) - mean_x**2, _blurred(y * y) - mean_y**2
     covariance = _blurred(x * y) - mean_x * mean_y
-    c1, c2 = (K1 * value_range) ** 2, (K2 * value_range) ** 2
-    alike = (2 * mean_x * mean_y + c1) * (2 * covariance + c2)
-    return float(np.mean(alike / ((mean_x**2 + mean_y**2 + c1) * (var_x + var_y + c2))))
+    alike = (2 * mean_x * mean_y + K1**2) * (2 * covariance + K2**2)
+    return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
 
 
 def gaussian_window() -> np.ndarray:

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Conversion of ONNX graphs to int8 and float16."""

@@ -16,9 +16,10 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
+from drlctl.runtime.models.graph.basics import channel_axis
 from drlctl.runtime.models.graph.trial import Inputs, observe
+from drlctl.runtime.models.quantise.integer_weights import LEVELS
 
-LEVELS = 255
 SMALLEST_SCALE = 1e-20
 LARGEST_ERROR = 0.02
 """Largest rounding error of a quantised tensor, relative to its standard deviation (root mean square over all values)."""
@@ -50,13 +51,6 @@ def quantise_cut_tensors(
             shape = [-1, *[1] * (len(values[name].shape.dim) - 1 - axes[name])]
             stored[name] = _quantise(quantised, name, scales.reshape(shape), lowest.reshape(shape))
     return stored
-
-
-def channel_axis(shape: Sequence[int]) -> int:
-    """The axis of the channels: [N, F], tokens [N, T, F], or pictures [N, C, H, W] or [N, H, W, C]."""
-    if len(shape) < 4:
-        return len(shape) - 1
-    return 3 if shape[1] == shape[2] != shape[3] else 1
 
 
 def _quantise(graph: onnx.GraphProto, name: str, scales: np.ndarray, lowest: np.ndarray) -> str:

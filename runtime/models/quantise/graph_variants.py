@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 
 import onnx
 from onnxruntime.transformers.float16 import convert_float_to_float16
@@ -29,8 +30,7 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     Weights outside the range of float16 are clipped.  Activations above 65504 overflow.
     Raises InvalidModel if the converted graph does not run.
     """
-    model = onnx.ModelProto()
-    model.CopyFrom(graph.model)
+    model = deepcopy(graph.model)
     try:
         converted = convert_float_to_float16(model, keep_io_types=True)
         OnnxModel(converted).topological_sort(is_deterministic=True)  # the converter appends its casts at the end
@@ -48,8 +48,7 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 def _typed(model: onnx.ModelProto) -> onnx.ModelProto:
     """The model with newly inferred types, because the converter sets wrong ones after operators that stay in float32."""
     shapes = {value.name: value.type.tensor_type.shape for value in model.graph.value_info}
-    bare = onnx.ModelProto()
-    bare.CopyFrom(model)
+    bare = deepcopy(model)
     del bare.graph.value_info[:]
     inferred = onnx.shape_inference.infer_shapes(bare)
     for value in inferred.graph.value_info:

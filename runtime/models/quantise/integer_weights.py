@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+LEVELS = 255
+"""Largest quantised activation."""
 WEIGHT_LIMIT = 127
 """Largest quantised weight, and largest sum of two neighbours.
 

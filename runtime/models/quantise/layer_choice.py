@@ -6,7 +6,6 @@ Both are computed from the graph and from measured activations, never from measu
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -14,12 +13,12 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
+from drlctl.runtime.models.graph.basics import readers_of, shapes_of
 from drlctl.runtime.models.graph.cut_points import node_flops
+from drlctl.runtime.models.quantise.integer_weights import LEVELS
 
 FOLLOWING = ("Add", "Clip", "Concat", "MaxPool", "Relu")
 """Operators that are quantised too if one of their inputs comes from a quantised operator."""
-LEVELS = 255
-"""Largest quantised activation."""
 LARGEST_ERROR = 0.1
 """Largest error of a convolution's output because of its rounded input, relative to the output's standard deviation.
 
@@ -60,9 +59,7 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
     ]
     in_float = {node.output[0] for node in (convolutions[0], *sensitive)} | _convolutions_before(graph, sensitive)
     chosen = _with_following(graph, {node.output[0] for node in convolutions} - in_float)
-    values = (*graph.value_info, *graph.input, *graph.output)
-    shapes = {value.name: tuple(extent.dim_value for extent in value.type.tensor_type.shape.dim) for value in values}
-    shapes |= {name: tuple(tensor.dims) for name, tensor in weights.items()}
+    shapes = shapes_of(graph)
     kept = {node.output[0] for group in _connected(chosen) if _gains_time(graph, group, shapes) for node in group}
     return [node for node in chosen if node.output[0] in kept]
 
@@ -118,13 +115,10 @@ def _connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
 
 def _gains_time(graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]) -> bool:
     """Whether integer kernels save more time in a group than the conversions at its borders take."""
-    produced, results = {name for node in group for name in node.output}, {node.output[0] for node in group}
-    readers = defaultdict(list)
-    for node in graph.node:
-        for name in node.input:
-            readers[name].append(node.output[0] in results)
+    produced = {name for node in group for name in node.output}
+    readers = readers_of(graph)
     constants = {tensor.name for tensor in graph.initializer}
     entering = {name for node in group for name in node.input if name} - produced - constants
-    leaving = {name for name in produced if not all(readers[name]) or not readers[name]}
+    leaving = {name for name in produced if not readers[name] or any(graph.node[at].output[0] not in produced for at in readers[name])}
     num_values = sum(math.prod(shapes.get(name, ())) + CONVERSION_VALUES for name in entering | leaving)
     return sum(node_flops(node, shapes) for node in group if node.op_type == "Conv") >= MIN_FLOPS * num_values

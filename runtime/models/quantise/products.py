@@ -19,13 +19,12 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
+from drlctl.runtime.models.graph.basics import drop_unused, readers_of
 from drlctl.runtime.models.graph.trial import Inputs, observe
-from drlctl.runtime.models.quantise.integer_weights import weight_scales
+from drlctl.runtime.models.quantise.integer_weights import LEVELS, weight_scales
 
 MIN_WEIGHTS = 1024
 """Smaller layers stay in float, because they would gain neither time nor space."""
-LEVELS = 255
-"""Largest quantised activation."""
 EXPONENTS = (0.0, 0.5, 0.65, 0.8, 0.95)
 """Candidates for alpha.  With 0, all factors are 1."""
 SMALLEST_RANGE = 1e-4
@@ -97,10 +96,7 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
     weights: dict[str, tuple[int, ...]] = {
         tensor.name: tuple(tensor.dims) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT
     }
-    readers: dict[str, list[int]] = defaultdict(list)
-    for index, node in enumerate(graph.node):
-        for name in node.input:
-            readers[name].append(index)
+    readers = readers_of(graph)
     heads, outputs = last_layers(graph), {value.name for value in graph.output}
     found = []
     for index, node in enumerate(graph.node):
@@ -140,14 +136,6 @@ def last_layers(graph: onnx.GraphProto) -> set[int]:
                 break
             wanted.update(node.input)
     return found
-
-
-def drop_unused(graph: onnx.GraphProto) -> None:
-    """Remove the constants that no node reads."""
-    read = {name for node in graph.node for name in node.input} | {value.name for value in graph.output}
-    kept = [tensor for tensor in graph.initializer if tensor.name in read]
-    del graph.initializer[:]
-    graph.initializer.extend(kept)
 
 
 def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]) -> dict[str, Channels]:

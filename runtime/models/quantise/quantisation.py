@@ -8,8 +8,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from copy import deepcopy
 
 import numpy as np
 import onnx
@@ -20,10 +20,11 @@ from onnxruntime.quantization.qdq_quantizer import QDQQuantizer
 from onnxruntime.quantization.quant_utils import add_pre_process_metadata
 
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.graph.basics import drop_unused, readers_of, values_of
 from drlctl.runtime.models.graph.trial import Inputs, observe
 from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, weight_scales
 from drlctl.runtime.models.quantise.layer_choice import FOLLOWING, Activation, choose_layers
-from drlctl.runtime.models.quantise.products import MIN_WEIGHTS, drop_unused, quantise_products
+from drlctl.runtime.models.quantise.products import MIN_WEIGHTS, quantise_products
 
 
 def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
@@ -33,8 +34,7 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
     channels ONNX Runtime's float kernel is faster.  The last layers stay in float too, because logits need the precision.
     Raises InvalidModel for a network without further convolutions, matrix products and embeddings.
     """
-    quantised = onnx.ModelProto()
-    quantised.CopyFrom(model)
+    quantised = deepcopy(model)
     num_tables, num_products = _quantise_tables(quantised.graph), quantise_products(quantised, examples)
     convolutions = [index for index, node in enumerate(quantised.graph.node) if node.op_type == "Conv"]
     if not num_tables + num_products and len(convolutions) < 2:
@@ -50,21 +50,15 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
 def _quantise_tables(graph: onnx.GraphProto) -> int:
     """Store the tables of embeddings as int8 with a scale for each column, and return their number."""
     tables = {tensor.name: tensor for tensor in graph.initializer if tensor.data_type == onnx.TensorProto.FLOAT and len(tensor.dims) == 2}
-    readers: dict[str, list[onnx.NodeProto]] = defaultdict(list)
-    for node in graph.node:
-        for name in node.input:
-            readers[name].append(node)
+    readers = readers_of(graph)
     found, nodes = set[str](), []
     for node in graph.node:
         nodes.append(node)
         table = tables.get(node.input[0]) if node.op_type == "Gather" else None
         by_row = all(attribute.i == 0 for attribute in node.attribute)
-        if (
-            table is None
-            or not by_row
-            or math.prod(table.dims) < MIN_WEIGHTS
-            or any(each.op_type != "Gather" for each in readers[table.name])
-        ):
+        if table is None or not by_row or math.prod(table.dims) < MIN_WEIGHTS:
+            continue
+        if any(graph.node[index].op_type != "Gather" for index in readers[table.name]):
             continue
         name = table.name
         if name not in found:
@@ -106,8 +100,11 @@ def _quantise_convolutions(corrected: onnx.ModelProto, model: onnx.ModelProto, e
         op_types_to_quantize=kinds,
         extra_options={"QDQDisableWeightAdjustForInt32Bias": True},  # `_refine_weights` does that, 20 times faster
     )
-    with _without_warnings():
+    logging.getLogger().addFilter(_is_error)  # its warnings are about scales that `_refine_weights` replaces
+    try:
         quantiser.quantize_model()
+    finally:
+        logging.getLogger().removeFilter(_is_error)
     quantiser.model.topological_sort()
     quantised: onnx.ModelProto = quantiser.model.model
     _keep_exact(quantised.graph, nodes)
@@ -127,28 +124,13 @@ def _keep_exact(graph: onnx.GraphProto, chosen: Sequence[onnx.NodeProto]) -> Non
             node.input[:] = [restored.get(name, name) for name in node.input]
 
 
-@contextmanager
-def _without_warnings() -> Iterator[None]:
-    """Silence the quantiser's warnings on the root logger.  They are about scales that `_refine_weights` replaces."""
-    root = logging.getLogger()
-    root.addFilter(_is_error)
-    try:
-        yield
-    finally:
-        root.removeFilter(_is_error)
-
-
 def _is_error(record: logging.LogRecord) -> bool:
     return record.levelno >= logging.ERROR
 
 
 def _measure(model: onnx.ModelProto, nodes: Sequence[onnx.NodeProto], examples: Sequence[Inputs]) -> dict[str, Activation]:
     """Statistics of all float tensors that the nodes read or write."""
-    floats = {
-        value.name
-        for value in (*model.graph.input, *model.graph.value_info, *model.graph.output)
-        if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT
-    }
+    floats = {name for name, value in values_of(model.graph).items() if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT}
     names = sorted({name for node in nodes for name in (*node.input, *node.output)} & floats)
     found: dict[str, list[Activation]] = defaultdict(list)
     for values in observe(model, names, examples):

@@ -1,1 +1,1 @@
-"""TODO: say what this folder is."""
+"""Specifications of models: the zoo, names of variants, a user's options, and the keys of builds."""

@@ -21,7 +21,7 @@ _PARSING = threading.Lock()
 """Prevents a SystemError of Python 3.11, whose parser counts the nesting depth of all threads in one variable."""
 
 
-class Source(NamedTuple):
+class ModuleCode(NamedTuple):
     """The hash of a module's code, and the full names that it imports."""
 
     sha256: str
@@ -44,17 +44,17 @@ def hash_data(source: Path) -> str:
     return digest.hexdigest()
 
 
-def hash_factory(target: str) -> str:
+def hash_factory(target: str) -> str | None:
     """SHA-256 of the code of the module in `package.module:factory`, and of the local modules that it imports.
 
-    Imports of installed packages do not count.  Returns "" for a module without source code.
+    Imports of installed packages do not count.  Returns None for a module without source code.
     Raises InvalidModel if the module cannot be found or read.
     """
     name = target.partition(":")[0]
     try:
         found = importlib.util.find_spec(name)
         if found is None or found.origin is None or not found.origin.endswith(".py"):
-            return ""
+            return None
         path = Path(found.origin)
         root = path.parents[name.count(".") + (path.name == "__init__.py")]
         if not INSTALLED.isdisjoint(root.parts):
@@ -64,9 +64,9 @@ def hash_factory(target: str) -> str:
         raise InvalidModel(f"the code of {target!r} cannot be read: {type(exc).__name__}: {exc}; is its folder on PYTHONPATH?") from exc
 
 
-def follow_imports(names: Iterable[str], find: Callable[[str], Source | None]) -> dict[str, Source]:
+def follow_imports(names: Iterable[str], find: Callable[[str], ModuleCode | None]) -> dict[str, ModuleCode]:
     """The named modules and all direct and indirect imports.  `find` returns None for modules that do not count."""
-    found, waiting = dict[str, Source](), list(names)
+    found, waiting = dict[str, ModuleCode](), list(names)
     while waiting:
         name = waiting.pop()
         if name not in found and (source := find(name)) is not None:
@@ -75,26 +75,21 @@ def follow_imports(names: Iterable[str], find: Callable[[str], Source | None]) -
     return found
 
 
-def hash_sources(sources: dict[str, Source]) -> str:
+def hash_sources(sources: dict[str, ModuleCode]) -> str:
     """SHA-256 over the names and the code of modules, in any order."""
     return hashlib.sha256("\n".join(f"{name} {source.sha256}" for name, source in sorted(sources.items())).encode()).hexdigest()
 
 
-def read_source(text: bytes, package: str = "") -> Source:
+def read_source(text: bytes, package: str = "") -> ModuleCode:
     """Hash a module's code and list its imports.  `package` is the full name of its package, for relative imports.
 
     Raises SyntaxError and ValueError for text that is not Python.
     """
     tree = _parse(text)
-    return Source(sha256=hashlib.sha256(_flatten(tree).encode()).hexdigest(), imports=_imported_names(tree, package))
+    return ModuleCode(sha256=hashlib.sha256(_flatten(tree).encode()).hexdigest(), imports=_imported_names(tree, package))
 
 
-def code(text: str | bytes) -> str:
-    """The syntax tree of a module as text, which is the same in every version of Python.  It has no comments and docstrings."""
-    return _flatten(_parse(text))
-
-
-def _parse(text: str | bytes) -> ast.Module:
+def _parse(text: bytes) -> ast.Module:
     """The syntax tree of a module without comments, docstrings and `if TYPE_CHECKING:` blocks."""
     with _PARSING:
         tree = ast.parse(text)
@@ -115,7 +110,7 @@ def _is_without_effect(node: object, parent: ast.AST) -> bool:
 
 
 def _flatten(tree: ast.AST) -> str:
-    """The tree as text: nodes in the order of the source, with the names of their fields and the lengths of lists.
+    """The tree as text, which is the same in every version of Python: nodes in order, with their fields and the lengths of lists.
 
     Empty fields are left out, because they differ between versions of Python.  For example, 3.12 added `type_params`.
     """
@@ -147,7 +142,7 @@ def _imported_names(tree: ast.AST, package: str) -> tuple[str, ...]:
     return tuple(sorted(names))
 
 
-def _find_below(root: Path, own_package: str, name: str) -> Source | None:
+def _find_below(root: Path, own_package: str, name: str) -> ModuleCode | None:
     """Find a module below the folder `root`.  Its imports include its package, whose `__init__` Python runs first."""
     if name.partition(".")[0] == "drlctl" != own_package:  # it counts as installed, also if `root` is a clone
         return None

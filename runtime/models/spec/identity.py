@@ -14,22 +14,24 @@ import msgspec
 
 from drlctl import runtime
 from drlctl.runtime.files import cache_dir, write_atomically
-from drlctl.runtime.models.spec.fingerprints import Source, follow_imports, hash_sources, read_source
+from drlctl.runtime.models.spec.fingerprints import ModuleCode, follow_imports, hash_sources, read_source
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 RUNTIME = "drlctl.runtime"
 PACKAGES = ("artifacts", "inference", "models", "pictures.py")
 """Packages and modules of the runtime whose code can change a built model."""
 
-BUILDER = "drlctl.runtime.models.building.builder"
+FROM_ONNX = "drlctl.runtime.models.building.from_onnx"
+FROM_TORCH = "drlctl.runtime.models.building.from_torch"
 TRAINING = "drlctl.runtime.models.learn.trained_network"
+DATASETS = "drlctl.runtime.models.datasets"
 
 log = logging.getLogger(__name__)
 
 
 def content_key(spec: ModelSpec) -> str:
     """SHA-256 of the specification and of the code that builds the model, without comments and docstrings."""
-    return _key(spec, BUILDER)
+    return _key(spec, FROM_TORCH if spec.graph is None else FROM_ONNX)
 
 
 def weights_key(spec: ModelSpec) -> str:
@@ -37,33 +39,25 @@ def weights_key(spec: ModelSpec) -> str:
     return _key(msgspec.structs.replace(spec, name="trained", variants=("fp32",), flops_shares={}, cuts=(), max_stages=1), TRAINING)
 
 
-def sources_of(spec: ModelSpec, maker: str = BUILDER) -> dict[str, Source]:
-    """The modules in PACKAGES on which a model depends: `maker`, those of its network and built-in data set, and all their imports.
+def sources_of(spec: ModelSpec, maker: str = FROM_TORCH) -> dict[str, ModuleCode]:
+    """The modules in PACKAGES on which a model depends: `maker`, those of its network and its data, and all their imports.
 
     For a user's network, `code_sha256` in the specification identifies the code.
     """
-    names = (maker, spec.factory.partition(":")[0], f"{RUNTIME}.models.datasets.{spec.dataset}")
+    names = (maker, (spec.factory or "").partition(":")[0], f"{DATASETS}.sample", f"{DATASETS}.{spec.dataset}")
     return follow_imports(names, _all_sources().get)
 
 
 def _key(spec: ModelSpec, maker: str) -> str:
-    names = {field: Path(getattr(spec, field)).name for field in ("weights", "graph", "example")}  # hashes of the files
+    names = {field: Path(file).name for field in ("weights", "graph", "example") if (file := getattr(spec, field))}  # hashes of the files
     placeless = msgspec.structs.replace(spec, dataset="data" if spec.data_sha256 else spec.dataset, **names)
     return hashlib.sha256(
         msgspec.json.encode(placeless, order="deterministic") + hash_sources(sources_of(spec, maker)).encode()
     ).hexdigest()
 
 
-class _Parsed(msgspec.Struct, frozen=True):
-    """The parsed sources in the cache."""
-
-    text_sha256: str
-    """Hash of the source files."""
-    sources: dict[str, Source]
-
-
 @functools.cache
-def _all_sources() -> dict[str, Source]:
+def _all_sources() -> dict[str, ModuleCode]:
     """Full name -> source of every module in PACKAGES at the first call.
 
     Parsing takes 0.4 s, so the result is cached on disk until a file changes.
@@ -74,20 +68,20 @@ def _all_sources() -> dict[str, Source]:
     text_sha256 = hashlib.sha256(b"".join(name.encode() + hashlib.sha256(text).digest() for name, text in texts.items())).hexdigest()
     cached = cache_dir() / "sources.json"
     try:
-        parsed = msgspec.json.decode(cached.read_bytes(), type=_Parsed)
-        if parsed.text_sha256 == text_sha256:
-            return parsed.sources
+        cached_sha256, sources = msgspec.json.decode(cached.read_bytes(), type=tuple[str, dict[str, ModuleCode]])
+        if cached_sha256 == text_sha256:
+            return sources
     except (OSError, msgspec.MsgspecError) as exc:
         log.debug("the cache has no parsed sources: %s", exc)
     sources = dict(_parse(name, text) for name, text in texts.items())
     try:
-        write_atomically(cached, msgspec.json.encode(_Parsed(text_sha256, sources)))
+        write_atomically(cached, msgspec.json.encode((text_sha256, sources)))
     except OSError as exc:
         log.info("cannot write %s: %s; so every start takes 0.4 s longer", cached, exc.strerror)
     return sources
 
 
-def _parse(path: str, text: bytes) -> tuple[str, Source]:
+def _parse(path: str, text: bytes) -> tuple[str, ModuleCode]:
     """Full name and source of the module in a file; `path` is relative to the runtime's folder."""
     *parents, name = path.removesuffix(".py").split("/")
     package = ".".join((RUNTIME, *parents))

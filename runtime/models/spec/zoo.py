@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, SHARED_FORMS, parse_variant
+from drlctl.runtime.models.spec.variant_names import DENSE, GRAPH_NAMES, SHARED_FORMS, parse_variant
 from drlctl.runtime.pictures import PictureSpec
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}")
@@ -50,21 +50,21 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The specification of a model: network, data set, cuts and variants."""
 
     name: str
-    factory: str = ""
+    factory: str | None = None
     """`package.module:factory`, a callable that returns a torch `nn.Module`."""
-    weights: str = ""
-    """File in the cache with parameters for the factory's network (safetensors).  Its name is its SHA-256."""
-    graph: str = ""
-    """ONNX file in the cache, in place of a factory.  Its name is its SHA-256."""
+    weights: str | None = None
+    """Imported file with parameters for the factory's network (safetensors).  Its name is its SHA-256."""
+    graph: str | None = None
+    """Imported ONNX file, in place of a factory.  Its name is its SHA-256."""
     arguments: dict[str, Any] = {}
     """Keyword arguments of the factory, as JSON values."""
     input: TensorSpec
     """Shape and dtype of the input, with a batch of one."""
-    input_name: str = ""
-    """Name of the input.  A factory's network gets it as this keyword argument.  Empty: by position."""
+    input_name: str | None = None
+    """Name of the input.  A factory's network gets it as this keyword argument.  None: by position."""
     variants: tuple[str, ...]
-    example: str = ""
-    """File in the cache with inputs (npz), for a model without a data set.  Empty: inputs are random."""
+    example: str | None = None
+    """Imported file with inputs (npz), for a model without a data set.  None: inputs are random."""
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype, for networks with several inputs, such as a mask.  The names are those of the ONNX graph's inputs, or of
     keyword arguments of `forward`."""
@@ -73,13 +73,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     own_outputs: tuple[TensorType, ...] = ()
     has_exits: bool = False
     """Whether the outputs of such a network are exits, the shallowest first."""
-    dataset: str = ""
-    """Name or path of the data set for training and accuracies, a folder or a file of arrays.  Empty: the model is not trained, and inputs
+    dataset: str | None = None
+    """Name or path of the data set for training and accuracies, a folder or a file of arrays.  None: the model is not trained, and inputs
     are random."""
     labels: Literal["data", "network"] = "data"
     """"network": the data have no labels, so the answers of the untouched network are used, and accuracy is agreement with it."""
-    answer: str = ""
-    """Kind of the network's answer (runtime/inference/quality.py).  Empty: classes, if it returns logits [1, C]."""
+    answer: str | None = None
+    """Kind of the network's answer (runtime/inference/quality.py).  None: classes, if it returns logits [1, C]."""
     reading: Reading = Reading()
     classes: tuple[str, ...] = ()
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
@@ -108,9 +108,9 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Submodules after which the network is cut.  Empty: cuts are chosen automatically."""
     max_stages: int = 8
     """Largest number of stages with automatic cuts.  A network with more exits has one stage for each exit."""
-    data_sha256: str = ""
+    data_sha256: str | None = None
     """Hash of the data set's files, if it is a path."""
-    code_sha256: str = ""
+    code_sha256: str | None = None
     """Hash of the code of a user's factory and its local imports."""
 
     @property
@@ -121,12 +121,12 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_labels(self) -> bool:
         """Whether the data set has labels."""
-        return bool(self.dataset) and self.labels == "data"
+        return self.dataset is not None and self.labels == "data"
 
     @property
     def is_trained_here(self) -> bool:
         """Whether a network is trained for the model."""
-        return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != FORM_NAMES[0] for name in self.variants))
+        return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != DENSE for name in self.variants))
 
     @property
     def is_untouched(self) -> bool:
@@ -138,13 +138,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(
                 f"a model's name must have 1 to 64 letters, digits and . _ @ + -, and begin with a letter or digit; got {self.name!r}"
             )
-        if bool(self.factory) == bool(self.graph) or (self.weights and self.graph):
+        if (self.factory is None) == (self.graph is None) or (self.weights and self.graph):
             raise InvalidConfig(f"{self.name}: a model needs a factory, with or without weights, or else an ONNX graph")
         forms = [parse_variant(variant).form for variant in self.variants]
         if not forms or len(set(self.variants)) != len(forms):
             names = ", ".join(self.variants) or "none"
             raise InvalidConfig(f"{self.name}: variants must have at least one name and none twice, got {names}")
-        if set(forms) != {FORM_NAMES[0]} and (not self.dataset or self.graph or self.labels == "network"):
+        if set(forms) != {DENSE} and (not self.dataset or self.graph or self.labels == "network"):
             raise InvalidConfig(
                 f"{self.name}: variants that are trained need a factory and labelled data, got {', '.join(self.variants)}; without them"
                 f" there are {', '.join(GRAPH_NAMES)}"
@@ -164,6 +164,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
                 )
 
 
+SMALL_BATCH = 32
+"""Largest batch for a small data set, and for a network that is trained already."""
 PICTURES = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
 """Training settings for small pictures and data sets of about ten thousand of them."""
 TRANSFER = FitSpec(epochs=8, learning_rate=2e-3, new_layers_factor=5.0, flip=True, photographs=True, label_smoothing=0.1, frozen_share=0.5)
@@ -186,7 +188,6 @@ ZOO: dict[str, ModelSpec] = {
     "digits-cnn": ModelSpec(
         name="digits-cnn",
         factory="drlctl.runtime.models.networks.digits:digits_cnn",
-        arguments={},
         input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"),
         variants=("fp32", "int8"),
         dataset="digits",

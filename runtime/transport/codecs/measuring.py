@@ -1,8 +1,8 @@
-"""Measurements of a codec on given tensors: bytes, times and accuracy."""
+"""Measurements of a codec on given tensors: bytes and times."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import msgspec
 import numpy as np
@@ -37,14 +37,3 @@ def measure_codec(codec: str, samples: Sequence[Sequence[np.ndarray]], repeats: 
             encode_s[repeat, index] = payload.encode_s
             decode_s[repeat, index] = unpack(payload).decode_s
     return CodecCost(raw_bytes=raw_bytes, num_bytes=num_bytes, encode_s=encode_s.min(axis=0), decode_s=decode_s.min(axis=0))
-
-
-def correct_after_codec(
-    codec: str, samples: Sequence[Sequence[np.ndarray]], is_correct: Callable[[int, list[np.ndarray]], bool]
-) -> np.ndarray:
-    """uint8 [N]: 1 where `is_correct(i, decoded tensors of sample i)` is true.
-
-    The accuracy loss of a codec is the mean for identity minus the mean for the codec. Raises like `measure_codec`.
-    """
-    right = [is_correct(index, unpack(pack(sample, codec)).tensors) for index, sample in enumerate(samples)]
-    return np.array(right, dtype=np.uint8)

@@ -23,7 +23,7 @@ from drlctl.runtime.files import cache_dir, models_dir, write_json
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
-from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import Node
 from drlctl.runtime.profiling.profile import save_profile
@@ -68,7 +68,7 @@ def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path
     model.graph.initializer.extend([onnx.numpy_helper.from_array(mix, "first"), onnx.numpy_helper.from_array(5 * mix.T, "last")])
     onnx.save(model, "net.onnx")
     np.savez("net.npz", x=INPUTS, labels=labels, classes=np.array(CLASSES))
-    return Path(add_model("net.onnx", AddOptions(data="net.npz"), silent).directory)
+    return Path(add_model("net.onnx", ModelOptions(data="net.npz"), silent).directory)
 
 
 def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:

@@ -49,7 +49,7 @@ def test_pictures_and_results_belong_together(tmp_path: Path) -> None:
 
 def test_answers_to_random_inputs_have_no_accuracy(tmp_path: Path) -> None:
     """The error for a model without labelled examples says how to build it with data."""
-    drawn = draw_examples(TensorSpec(shape=(1, 4), dtype="float32"), 5, np.random.default_rng(0))
+    drawn = draw_examples([TensorSpec(shape=(1, 4), dtype="float32")], 5, np.random.default_rng(0))
     save_examples(tmp_path, {"test": drawn}, {"test": {}})
     with pytest.raises(UnknownModel, match=r"models build .* --data"):
         load_sample_results(tmp_path, "test", "fp32")

@@ -128,7 +128,7 @@ def test_a_model_folder_is_readable_by_hash(digits_model: Path, tmp_path: Path) 
         assert file is not None
         assert store.read(file.sha256) == (digits_model / file.path).read_bytes()
     assert manifest_file(digits_model).path == MANIFEST_NAME
-    assert store.kept_bytes() == 0
+    assert not any(tmp_path.iterdir())
     model = StoredModel(load_manifest(digits_model), store)
     with pytest.raises(MissingFile, match=r"lost\.onnx"):
         model.read(StoredFile(path="lost.onnx", sha256=sha256(b"lost"), num_bytes=4))
@@ -170,7 +170,7 @@ def test_any_operations_keep_the_store_valid(
             case "release":
                 store.release(index)
                 held.discard(index)
-        assert store.kept_bytes() <= max_bytes
+        assert sum(path.stat().st_size for path in directory.glob("[!.]*")) <= max_bytes
         intact = {other for other in intact if store.has(sha256(FILES[other]))} | (held & intact)
         assert all(store.has(sha256(FILES[other])) for other in held & intact)
 

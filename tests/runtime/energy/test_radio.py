@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, request_energy_joules
-from drlctl.runtime.energy.radio import Radio, Transmission, shares_joules, timeline
+from drlctl.runtime.energy.radio import Radio, Transmission, timeline
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.topology import Topology
@@ -51,6 +52,12 @@ def sequences(draw: st.DrawFn) -> list[Transmission]:
         )
         for at_s in np.cumsum(gaps).tolist()
     ]
+
+
+def shares_joules(power: RadioPower, transmissions: Iterable[Transmission]) -> list[float]:
+    """Marginal energy of each transmission. The sum equals that of `timeline`."""
+    radio = Radio(power)
+    return [radio.transmit(transmission) for transmission in transmissions]
 
 
 def test_a_single_packet_by_hand() -> None:

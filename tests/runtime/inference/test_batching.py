@@ -56,41 +56,12 @@ def test_unstack_inverts_stack(cut: list[tuple[list[int], DType]], number: int) 
     specs = [TensorSpec(shape=(1, *extents), dtype=dtype) for extents, dtype in cut]
     rng = np.random.default_rng(0)
     requests = [[rng.integers(0, 100, spec.shape).astype(spec.dtype) for spec in specs] for _ in range(number)]
-    batch = stack(requests, specs)
+    batch = stack(requests)
     assert [tensor.shape for tensor in batch] == [(number, *spec.shape[1:]) for spec in specs]
     for given_tensors, back in zip(requests, unstack(batch, number), strict=True):
         for tensor, again in zip(given_tensors, back, strict=True):
             assert again.dtype == tensor.dtype
             np.testing.assert_array_equal(again, tensor)
-
-
-def test_one_request_is_not_copied() -> None:
-    """Stacking a single request copies nothing."""
-    tensor = np.zeros((1, 3), np.float32)
-    assert stack([[tensor]], [TensorSpec(shape=(1, 3), dtype="float32")])[0] is tensor
-
-
-@pytest.mark.parametrize(
-    "requests",
-    [
-        [],
-        [[]],
-        [[np.zeros((1, 3), np.float32)], [np.zeros((1, 4), np.float32)]],
-        [[np.zeros((1, 3), np.float32)], [np.zeros((1, 3), np.float64)]],
-        [[np.zeros((2, 3), np.float32)]],
-        [[np.zeros((1, 3), np.float32)] * 2],
-    ],
-)
-def test_foreign_rows_are_refused(requests: list[list[np.ndarray]]) -> None:
-    """A request with unexpected tensors is refused before stacking."""
-    with pytest.raises(InvalidTensor):
-        stack(requests, [TensorSpec(shape=(1, 3), dtype="float32")])
-
-
-def test_only_a_leading_axis_of_one_is_stacked() -> None:
-    """Tensors without a batch axis of one cannot be stacked."""
-    with pytest.raises(InvalidTensor, match="first dimension of 1"):
-        stack([[np.zeros((3,), np.float32)]], [TensorSpec(shape=(3,), dtype="float32")])
 
 
 @pytest.mark.parametrize("tensor", [np.zeros(()), np.zeros((1, 3)), np.zeros((3, 3))])

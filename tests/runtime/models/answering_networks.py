@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 from torch import nn
 
-from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.spec.options import ModelOptions
 
 
 class Backbone(nn.Module):
@@ -61,11 +61,11 @@ class Embedder(Backbone):
         return self.features(image).mean((2, 3))
 
 
-def unlabelled_pictures(folder: Path, num_pictures: int = 24) -> AddOptions:
+def unlabelled_pictures(folder: Path, num_pictures: int = 24) -> ModelOptions:
     """Write pictures of coloured squares to a new folder.  Returns options to add a network with them, in fp32 and int8."""
     rng = np.random.default_rng(0)
     folder.mkdir()
     for number in range(num_pictures):
         pixels = np.uint8(rng.integers(0, 256, (4, 4, 3))).repeat(16, axis=0).repeat(16, axis=1)
         Image.fromarray(pixels).save(folder / f"{number}.png")
-    return AddOptions(unlabelled=str(folder), shape=(1, 3, 64, 64), variants=("fp32", "int8"))
+    return ModelOptions(unlabelled=str(folder), shape=(1, 3, 64, 64), variants=("fp32", "int8"))

@@ -14,8 +14,8 @@ from PIL import Image
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.models.spec.variant_names import AddOptions
 
 EYE = np.eye(3, dtype=np.float32)
 COLOURS = "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"
@@ -50,9 +50,9 @@ def arrays(folder: Path, **content: Any) -> str:
 
 
 def add(file: Path, **options: Any) -> Engine:
-    """Add a file, by default without further variants.  `options`: fields of AddOptions and of Settings."""
+    """Add a file, by default without further variants.  `options`: fields of ModelOptions and of Settings."""
     settings = Settings(**{name: options.pop(name) for name in Settings.__struct_fields__ if name in options})
-    return Engine(build_spec(add_spec(str(file), AddOptions(settings=settings, **{"variants": ("fp32",)} | options)), file.parent))
+    return Engine(build_spec(add_spec(str(file), ModelOptions(settings=settings, **{"variants": ("fp32",)} | options)), file.parent))
 
 
 def answers(engine: Engine, inputs: Sequence[np.ndarray], variant: str = "fp32") -> list[list[np.ndarray]]:

@@ -139,5 +139,5 @@ try:
 except Exception as exc:
     print(type(exc).__name__, exc)
 """
-    assert run_python(code, str(tmp_path)).startswith("MissingExtra building a model needs the extra train: ")
+    assert run_python(code, str(tmp_path)).startswith("MissingExtra building digits-cnn needs the extra train: ")
     assert issubclass(MissingExtra, DrlctlError)

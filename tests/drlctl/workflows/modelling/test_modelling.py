@@ -1,4 +1,4 @@
-"""Tests of `drlctl models build | exits | compress` with a user's own network and data."""
+"""Tests of `drlctl models add | build | compress` with a user's own network and data."""
 
 from __future__ import annotations
 
@@ -42,13 +42,15 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
 def test_own_network_gets_exits_and_is_compressed(elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere) -> None:
     """A user's network can be built with exits, and later gets another variant by its name."""
     own = ("own_networks:plain", "--data", "stripes", "--name", "mine")
-    done = run_cli("models", "exits", *own, "--at", "1", "--epochs", "4", "--json", env=elsewhere, cwd=tmp_path, timeout_s=LIMIT_S)
+    done = run_cli("models", "build", *own, "--exits", "1", "--epochs", "4", "--json", env=elsewhere, cwd=tmp_path, timeout_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
     built = json.loads(done.stdout)
     figures = built["variants"]["fp32"]
     assert len(figures["accuracy"]) == len(built["exit_ends"]) == len(figures["confidence"]["shares"]) == 2
     assert sum(figures["confidence"]["shares"]) == pytest.approx(1)
     assert "training" in done.stderr
+    again = run_here("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path)
+    assert "with the first confident exit: accuracy" in again.stdout
     done = run_here("models", "compress", "mine", "--variant", "pruned", "--json", env=elsewhere, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     before, after = (json.loads(done.stdout)[key] for key in ("before", "after"))
@@ -80,7 +82,7 @@ def test_trained_network_is_added_by_one_command(elsewhere: dict[str, str], tmp_
         (("build", "nothing", "--data", "stripes"), 78, "unknown architecture 'nothing'"),
         (("build", "resnet", "--data", "stripes", "--variants", "fp8"), 78, "unknown variant 'fp8'"),
         (("build", "resnet", "--data", "stripes", "--name", "../x"), 78, "a model's name"),
-        (("exits", "resnet", "--at", "1", "--data", "stripes"), 65, "already has early exits"),
+        (("build", "resnet", "--exits", "1", "--data", "stripes"), 65, "already has early exits"),
         (("compress", "resnet", "--variant", "pruned"), 78, "is not trained"),
     ],
 )

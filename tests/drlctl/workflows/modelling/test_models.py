@@ -13,7 +13,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.models.registry import register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
-from drlctl.workflows.modelling.models import split_network
+from drlctl.workflows.modelling.splitting import split_network
 from tests.drlctl.conftest import RunHere
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import msgspec
 from drlctl.envs.scenario import EvaluationConfig, load_scenario
 from drlctl.experiments.studies.techniques.trials import Technique, Trial
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.models.spec.variant_names import default_name
+from drlctl.runtime.models.spec.options import default_name
 from drlctl.workflows.studies.techniques import NUM_BLOCKS, in_blocks, in_turns
 
 

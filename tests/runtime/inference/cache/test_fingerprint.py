@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.inference.cache.fingerprint import Sketcher, fingerprint, input_digest
+from drlctl.runtime.inference.cache.fingerprint import Sketcher, fingerprint
 from drlctl.runtime.messages import TensorSpec
 
 PICTURE = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
@@ -24,7 +24,7 @@ def differing_bits(left: bytes | None, right: bytes | None) -> int:
 
 def test_equal_inputs_share_their_digest() -> None:
     """Equal inputs have the same digest in any memory layout."""
-    assert input_digest([picture(1)]) == input_digest([np.asfortranarray(picture(1))])
+    assert fingerprint([picture(1)]).digest == fingerprint([np.asfortranarray(picture(1))]).digest
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_equal_inputs_share_their_digest() -> None:
 )
 def test_shape_dtype_and_grouping_are_part_of_the_digest(other: list[np.ndarray]) -> None:
     """The digest depends on shapes, dtypes and the division into tensors."""
-    assert input_digest([np.zeros((3, 2), dtype=np.float32)]) != input_digest(other)
+    assert fingerprint([np.zeros((3, 2), dtype=np.float32)]).digest != fingerprint(other).digest
 
 
 def test_sketch_bits_are_the_signs_of_projections() -> None:

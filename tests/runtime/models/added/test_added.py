@@ -18,8 +18,8 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, In
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.models.spec.variant_names import AddOptions
 
 pytestmark = pytest.mark.slow
 
@@ -79,10 +79,10 @@ def weights(tmp_path: Path) -> str:
     return str(path)
 
 
-def options(pictures: Path, **changes: object) -> AddOptions:
+def options(pictures: Path, **changes: object) -> ModelOptions:
     """Options for the labelled pictures."""
     settings = {"mean": MEAN, "std": STD} | {name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes}
-    return AddOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
+    return ModelOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
 
 
 def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str, tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
     home = tmp_path / "home"
     home.mkdir()
     onnx.save(colours_graph(), home / "a.onnx", save_as_external_data=True, location="a.data", size_threshold=0)
-    spec = add_spec(str(home / "a.onnx"), AddOptions())
+    spec = add_spec(str(home / "a.onnx"), ModelOptions())
     (home / "a.data").rename(tmp_path / "a.data")
     assert load_manifest(build_spec(spec, tmp_path)).variants["fp32"].accuracy == {}
     model = onnx.load(home / "a.onnx", load_external_data=False)
@@ -162,14 +162,14 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
             entry.value = "../a.data" if entry.key == "location" else entry.value
     onnx.save(model, home / "b.onnx")
     with pytest.raises(InvalidModel, match="not inside its folder"):
-        add_spec(str(home / "b.onnx"), AddOptions())
+        add_spec(str(home / "b.onnx"), ModelOptions())
 
 
 def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
     """A network for something else than pictures gets an example of its input."""
     onnx.save(colours_graph(), tmp_path / "colours.onnx")
     np.save(tmp_path / "one.npy", np.full((1, 3, 16, 16), 0.5, np.float32))
-    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), AddOptions(example=str(tmp_path / "one.npy"))), tmp_path)
+    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), ModelOptions(example=str(tmp_path / "one.npy"))), tmp_path)
     info = load_manifest(directory).variants["fp32"]
     assert (info.cuts[0][0].dtype, info.accuracy) == ("float32", {})
     assert load_examples(directory, "test").images.tolist() == np.full((1, 1, 3, 16, 16), 0.5).tolist()
@@ -214,7 +214,7 @@ class Changing(Colours):
 def test_an_export_that_answers_differently_is_refused(tmp_path: Path) -> None:
     """The module in PyTorch is the reference."""
     with pytest.raises(InvalidModel, match="differ from those of the untouched model by up to 1"):
-        build_spec(add_spec(f"{__name__}:Changing", AddOptions(shape=(1, 3, 8, 8))), tmp_path)
+        build_spec(add_spec(f"{__name__}:Changing", ModelOptions(shape=(1, 3, 8, 8))), tmp_path)
 
 
 def resnet() -> Colours:
@@ -224,6 +224,6 @@ def resnet() -> Colours:
 
 def test_names_of_the_zoo_are_extended() -> None:
     """A factory with the name of a model of the zoo gives its model a longer name."""
-    options = AddOptions(shape=(1, 3, 8, 8))
+    options = ModelOptions(shape=(1, 3, 8, 8))
     assert add_spec(f"{__name__}:resnet", options).name == f"{__name__}.resnet"
     assert add_spec(FACTORY, options).name == "Colours"

@@ -18,7 +18,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.export import export_graph
-from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.spec.options import ModelOptions
 
 pytestmark = pytest.mark.slow
 
@@ -90,7 +90,7 @@ def test_texts_with_a_mask(kind: str, tmp_path: Path) -> None:
     """Inputs are matched by name, and the accuracy shows that the mask arrives.  The classes are numbered."""
     onnx.save(votes_graph(), tmp_path / "votes.onnx")
     target = FACTORY if kind == "factory" else str(tmp_path / "votes.onnx")
-    spec = add_spec(target, AddOptions(data=save(tmp_path / "texts.npz", **texts())))
+    spec = add_spec(target, ModelOptions(data=save(tmp_path / "texts.npz", **texts())))
     directory = build_spec(spec, tmp_path)
     manifest = load_manifest(directory)
     names = ("input_ids", "attention_mask") if kind == "factory" else ("attention_mask", "input_ids")
@@ -106,7 +106,7 @@ def test_texts_with_a_mask(kind: str, tmp_path: Path) -> None:
 def test_labels_can_be_the_answers_of_the_network(tmp_path: Path) -> None:
     """Labels in the file are then ignored, and the file's names of classes are used."""
     data = texts() | {"labels": np.zeros(40, int), "classes": np.array(["sports", "arts", "science"])}
-    manifest = load_manifest(build_spec(add_spec(FACTORY, AddOptions(unlabelled=save(tmp_path / "texts.npz", **data))), tmp_path))
+    manifest = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(unlabelled=save(tmp_path / "texts.npz", **data))), tmp_path))
     assert manifest.classes == ("sports", "arts", "science")
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
 
@@ -114,7 +114,7 @@ def test_labels_can_be_the_answers_of_the_network(tmp_path: Path) -> None:
 def test_examples_are_enough_for_cuts_and_times(tmp_path: Path) -> None:
     """The file is copied, so that the model can be built again without it."""
     data = {name: array for name, array in texts(2).items() if name != "labels"}
-    spec = add_spec(FACTORY, AddOptions(example=save(tmp_path / "texts.npz", **data)))
+    spec = add_spec(FACTORY, ModelOptions(example=save(tmp_path / "texts.npz", **data)))
     (tmp_path / "texts.npz").unlink()
     directory = build_spec(spec, tmp_path)
     assert load_manifest(directory).variants["fp32"].accuracy == {}
@@ -146,7 +146,7 @@ def test_masks_can_be_boolean(tmp_path: Path) -> None:
     example = (torch.from_numpy(data["input_ids"][:1]), torch.from_numpy(data["attention_mask"][:1] == 0))
     onnx.save(export_graph(network, example, ("ids", "padding")), tmp_path / "texts.onnx")
     for target in (f"{__name__}:Transformer", str(tmp_path / "texts.onnx")):
-        directory = build_spec(add_spec(target, AddOptions(unlabelled=file)), tmp_path)
+        directory = build_spec(add_spec(target, ModelOptions(unlabelled=file)), tmp_path)
         manifest = load_manifest(directory)
         assert [spec.dtype for spec in manifest.inputs] == ["int64", "bool"]
     inputs = [data["input_ids"][:1], data["attention_mask"][:1] == 0]
@@ -166,7 +166,7 @@ def test_a_single_array_goes_to_the_argument_with_its_name(tmp_path: Path) -> No
     """With another name, it is the first one."""
     ones = np.ones((1, 3), np.float32)
     for name, expected in (("minus", -1), ("anything", 1)):
-        engine = Engine(build_spec(add_spec(f"{__name__}:Signs", AddOptions(example=save(tmp_path / "a.npz", **{name: ones}))), tmp_path))
+        engine = Engine(build_spec(add_spec(f"{__name__}:Signs", ModelOptions(example=save(tmp_path / "a.npz", **{name: ones}))), tmp_path))
         assert (engine.manifest.output_names, engine.run("fp32", 0, engine.manifest.num_stages, 0, [ones])) == (("mean",), [expected])
 
 
@@ -185,7 +185,7 @@ class Counting(nn.Module):
 def test_a_module_with_a_state_is_refused(tmp_path: Path) -> None:
     """Its export would give the same answer each time."""
     with pytest.raises(InvalidModel, match="make the state an input"):
-        build_spec(add_spec(f"{__name__}:Counting", AddOptions(shape=(1, 3))), tmp_path)
+        build_spec(add_spec(f"{__name__}:Counting", ModelOptions(shape=(1, 3))), tmp_path)
 
 
 class Motion(nn.Module):
@@ -209,7 +209,7 @@ def test_sensor_windows_are_quantised(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     labels = rng.integers(0, 3, 60)
     windows = np.float32(rng.random((60, 3, 16)) + np.eye(3)[labels][..., None])
-    spec = add_spec(f"{__name__}:Motion", AddOptions(data=save(tmp_path / "motion.npz", windows=windows, labels=labels)))
+    spec = add_spec(f"{__name__}:Motion", ModelOptions(data=save(tmp_path / "motion.npz", windows=windows, labels=labels)))
     manifest = load_manifest(build_spec(spec, tmp_path))
     assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {"fp32": (1.0,), "int8": (1.0,)}
 
@@ -233,7 +233,7 @@ def test_wrong_data_are_explained(changes: dict[str, np.ndarray | None], error: 
     """What does not fit the network is refused, with a way out."""
     data = {name: array for name, array in (texts() | changes).items() if array is not None}
     with pytest.raises(error, match=message):
-        build_spec(add_spec(FACTORY, AddOptions(data=save(tmp_path / "texts.npz", **data))), tmp_path)
+        build_spec(add_spec(FACTORY, ModelOptions(data=save(tmp_path / "texts.npz", **data))), tmp_path)
 
 
 def test_an_onnx_file_names_its_inputs(tmp_path: Path) -> None:
@@ -241,9 +241,9 @@ def test_an_onnx_file_names_its_inputs(tmp_path: Path) -> None:
     onnx.save(votes_graph(), tmp_path / "votes.onnx")
     target, data = str(tmp_path / "votes.onnx"), texts()
     with pytest.raises(InvalidDataset, match="must have the network's inputs attention_mask, input_ids; got input_ids"):
-        add_spec(target, AddOptions(unlabelled=save(tmp_path / "a.npz", input_ids=data["input_ids"])))
+        add_spec(target, ModelOptions(unlabelled=save(tmp_path / "a.npz", input_ids=data["input_ids"])))
     with pytest.raises(InvalidDataset, match=r"'attention_mask' must be int64, .* has float32; save it as array.astype\('int64'\)"):
-        add_spec(target, AddOptions(data=save(tmp_path / "b.npz", **data | {"attention_mask": np.float32(data["attention_mask"])})))
-    assert [spec.shape for spec in add_spec(target, AddOptions(shape=(1, 5))).inputs.values()] == [(1, 5), (1, 5)]
+        add_spec(target, ModelOptions(data=save(tmp_path / "b.npz", **data | {"attention_mask": np.float32(data["attention_mask"])})))
+    assert [spec.shape for spec in add_spec(target, ModelOptions(shape=(1, 5))).inputs.values()] == [(1, 5), (1, 5)]
     with pytest.raises(InvalidConfig, match="must have one input"):
-        add_spec(target, AddOptions(data="digits"))
+        add_spec(target, ModelOptions(data="digits"))

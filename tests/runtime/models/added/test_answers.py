@@ -14,8 +14,8 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, Inva
 from drlctl.runtime.inference.quality import MAX_VALUES
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.models.spec.variant_names import AddOptions
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ NETWORKS = "tests.runtime.models.answering_networks"
 
 
 @pytest.fixture
-def options(tmp_path: Path) -> AddOptions:
+def options(tmp_path: Path) -> ModelOptions:
     """Options for unlabelled pictures."""
     return unlabelled_pictures(tmp_path / "pictures")
 
@@ -40,7 +40,7 @@ def options(tmp_path: Path) -> AddOptions:
     ],
 )
 def test_answers_of_every_kind_have_a_quality(
-    factory: str, settings: Settings, kind: str, shape: tuple[int, ...], dtype: type, options: AddOptions, tmp_path: Path
+    factory: str, settings: Settings, kind: str, shape: tuple[int, ...], dtype: type, options: ModelOptions, tmp_path: Path
 ) -> None:
     """The fp32 network agrees with the untouched one, int8 mostly, and the references are small."""
     spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
@@ -66,7 +66,7 @@ def test_answers_of_every_kind_have_a_quality(
     ],
 )
 def test_a_kind_that_does_not_fit_is_refused(
-    factory: str, answer: str, error: type[DrlctlError], message: str, options: AddOptions, tmp_path: Path
+    factory: str, answer: str, error: type[DrlctlError], message: str, options: ModelOptions, tmp_path: Path
 ) -> None:
     """The message has the expected shapes."""
     with pytest.raises(error, match=message):

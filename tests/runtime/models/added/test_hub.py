@@ -38,12 +38,18 @@ class FakeHub:
     def model_info(self, repository: str, revision: str | None) -> Any:
         if self.failure:
             raise self.failure
-        return SimpleNamespace(sha=f"sha-of-{revision}", siblings=[SimpleNamespace(rfilename=name) for name in self.files])
+        return SimpleNamespace(siblings=[SimpleNamespace(rfilename=name) for name in self.files])
 
-    def hf_hub_download(self, repository: str, file: str, revision: str) -> str:
-        self.downloaded.add(file)
-        write_atomically(self.folder / revision / file, self.files[file])
-        return str(self.folder / revision / file)
+    def hf_hub_download(self, repository: str, file: str, revision: str | None) -> str:
+        path = self.folder / (revision if str(revision).startswith("sha-of-") else f"sha-of-{revision}".replace("/", "-")) / file
+        if not path.exists():
+            self.downloaded.add(file)
+            write_atomically(path, self.files[file])
+        return str(path)
+
+    def snapshot_download(self, repository: str, revision: str | None, local_files_only: bool) -> str:
+        assert local_files_only
+        return str((self.folder / f"sha-of-{revision}").resolve(strict=True))
 
 
 @pytest.fixture
@@ -68,7 +74,7 @@ def test_only_safetensors_and_configurations_are_downloaded(hub: FakeHub) -> Non
 
 def test_an_onnx_file_comes_with_its_weights_and_configuration(hub: FakeHub) -> None:
     hub.files = {"config.json": BERT, "onnx/a.onnx": graph("a.data"), "onnx/a.data": b"", "onnx/b.onnx": b"", "model.safetensors": b""}
-    snapshot = hub.folder / "sha-of-refs/pr/1"
+    snapshot = hub.folder / "sha-of-refs-pr-1"
     assert fetch("hf://me/net@refs/pr/1/onnx/a.onnx") == Fetched("net", snapshot, snapshot / "onnx/a.onnx")
     assert hub.downloaded == {"config.json", "onnx/a.onnx", "onnx/a.data"}
 
@@ -90,6 +96,16 @@ def test_what_cannot_be_loaded_is_refused(target: str, files: dict[str, bytes], 
     with pytest.raises((InvalidModel, UnknownModel), match=message):
         fetch(target)
     assert hub.downloaded <= {"config.json", "a.onnx"}
+
+
+def test_downloaded_files_need_no_connection(hub: FakeHub) -> None:
+    hub.files = {"config.json": BERT, "onnx/a.onnx": graph("a.data"), "onnx/a.data": b""}
+    online = fetch("hf://me/net")
+    hub.files = {}
+    hub.failure = OSError("no route")
+    assert fetch("hf://me/net") == online
+    with pytest.raises(PeerLost, match="no route"):
+        fetch("hf://me/net@v2")
 
 
 def test_failures_of_the_hub(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.models.building.memory_use import loaded_bytes, main
+from drlctl.runtime.models.building.memory_use import loaded_bytes
 
 pytestmark = pytest.mark.slow
 
@@ -18,10 +18,8 @@ def test_a_loaded_variant_takes_memory(tiny_cache: Path) -> None:
     assert 100_000 < loaded_bytes(directory, "fp32") < 500_000_000
 
 
-def test_unknown_variants_are_refused(tiny_cache: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """An unknown variant raises an error, and the command exits with its code."""
+def test_unknown_variants_are_refused(tiny_cache: Path) -> None:
+    """An unknown variant raises an error."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())
     with pytest.raises(UnknownModel, match="fp64"):
         loaded_bytes(directory, "fp64")
-    assert main([str(directory), "fp64"]) == UnknownModel.exit_code
-    assert capsys.readouterr().err.startswith("error: ")

@@ -12,10 +12,10 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.added.training_spec import make_spec, rising_weights, with_variant
+from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec, ensure_model, find_model
 from drlctl.runtime.models.registry import register
-from drlctl.runtime.models.spec.variant_names import BuildOptions
+from drlctl.runtime.models.spec.options import ModelOptions, with_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 from tests.runtime.models.datasets.writers import write_idx
 from tests.runtime.models.small_networks import Skip, stripes
@@ -56,9 +56,9 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def spec(data: Path) -> ModelSpec:
     """The network with one early exit in all variants, and short training."""
-    options = BuildOptions(name="own", num_exits=1, variants=VARIANTS)
+    options = ModelOptions(data=str(data), name="own", num_exits=1, variants=VARIANTS)
     fit = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=0)
-    return msgspec.structs.replace(make_spec(FACTORY, str(data), options), fit=fit)
+    return msgspec.structs.replace(make_spec(FACTORY, options), fit=fit)
 
 
 @pytest.fixture(scope="module")
@@ -76,9 +76,9 @@ def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> Non
     assert spec.arguments == {"channels": 1, "num_classes": 3}
     assert spec.dataset == str(data)
     assert len(spec.data_sha256) == len(spec.code_sha256) == 64
-    assert spec.exit_weights == rising_weights(1) == (0.5, 1.0)
-    assert make_spec("resnet", str(data), BuildOptions()).name == f"resnet@{data.name}"
-    chain = make_spec("digits-cnn", str(data), BuildOptions(epochs=2))
+    assert spec.exit_weights == (0.5, 1.0)
+    assert make_spec("resnet", ModelOptions(data=str(data))).name == f"resnet@{data.name}"
+    chain = make_spec("digits-cnn", ModelOptions(data=str(data), epochs=2))
     assert (chain.arguments["num_classes"], chain.scale_pixels, chain.fit.epochs) == (3, False, 2)
 
 
@@ -127,27 +127,27 @@ def test_changed_data_are_noticed(data: Path, tmp_path: Path) -> None:
     """A specification is refused after its data have changed."""
     part = stripes(300, 1)
     write_idx(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
-    spec = make_spec(FACTORY, str(tmp_path), BuildOptions(name="own"))
+    spec = make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own"))
     part = stripes(300, 4)
     write_idx(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     with pytest.raises(InvalidDataset, match="has changed since 'own' was built"):
         build_spec(spec, tmp_path / "cache")
-    assert make_spec(FACTORY, str(tmp_path), BuildOptions(name="own")).data_sha256 != spec.data_sha256
+    assert make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own")).data_sha256 != spec.data_sha256
 
 
 @pytest.mark.parametrize(
     ("target", "options", "message"),
     [
-        (f"{__name__}:no_width", BuildOptions(variants=("slim",)), "a parameter `width`"),
-        (f"{__name__}:two_classes", BuildOptions(), r"must return logits of shape \(1, 3\)"),
-        ("resnet", BuildOptions(num_exits=1), "already has early exits"),
-        (f"{__name__}:skipping", BuildOptions(num_exits=30), "cannot add 30 exits"),
-        ("generator", BuildOptions(), "generator"),
+        (f"{__name__}:no_width", ModelOptions(variants=("slim",)), "a parameter `width`"),
+        (f"{__name__}:two_classes", ModelOptions(), r"must return logits of shape \(1, 3\)"),
+        ("resnet", ModelOptions(num_exits=1), "already has early exits"),
+        (f"{__name__}:skipping", ModelOptions(num_exits=30), "cannot add 30 exits"),
+        ("generator", ModelOptions(), "generator"),
     ],
 )
-def test_what_cannot_be_is_refused_before_training(target: str, options: BuildOptions, message: str, data: Path, tmp_path: Path) -> None:
+def test_what_cannot_be_is_refused_before_training(target: str, options: ModelOptions, message: str, data: Path, tmp_path: Path) -> None:
     """A network that does not match the data or the options is refused before training."""
-    spec = make_spec(target, str(data), msgspec.structs.replace(options, name="own"))
+    spec = make_spec(target, msgspec.structs.replace(options, data=str(data), name="own"))
     phases: list[str] = []
     with pytest.raises((InvalidConfig, InvalidModel), match=message):
         build_spec(spec, tmp_path, lambda phase, share: phases.append(phase))

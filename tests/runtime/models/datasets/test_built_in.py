@@ -13,7 +13,6 @@ import pytest
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.models.datasets import digits, load_dataset
-from drlctl.runtime.models.datasets.splitting import SplitSpec
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +58,7 @@ def test_what_is_kept_is_what_was_made(filled: Path, splits: dict[str, Examples]
     test = splits["test"]
     ran = subprocess.run([sys.executable, "-c", READ], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[4])
     assert ran.stdout.split() == [hashlib.sha256(test.images.tobytes() + test.labels.tobytes()).hexdigest(), "False"]
-    assert_same(load_dataset("digits", SplitSpec(seed=3)).splits, digits.load_splits(3))
+    assert_same(load_dataset("digits", 3).splits, digits.load_splits(3))
     assert len(list((filled / "datasets").iterdir())) == 2
 
 

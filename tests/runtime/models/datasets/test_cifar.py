@@ -24,9 +24,9 @@ def test_batches_are_joined_in_order(tmp_path: Path) -> None:
     (tmp_path / "batches.meta.txt").write_text("cat\ndog\n\n")
     found = cifar.load(tmp_path)
     assert found.classes == ("cat", "dog")
-    np.testing.assert_array_equal(found.parts["train"].images, IMAGES[:4, None])
-    assert found.parts["train"].labels.tolist() == [0, 1, 1, 0]
-    np.testing.assert_array_equal(found.parts["test"].images, IMAGES[4:, None])
+    np.testing.assert_array_equal(found.splits["train"].images, IMAGES[:4, None])
+    assert found.splits["train"].labels.tolist() == [0, 1, 1, 0]
+    np.testing.assert_array_equal(found.splits["test"].images, IMAGES[4:, None])
 
 
 def test_without_names_there_are_ten_classes(tmp_path: Path) -> None:

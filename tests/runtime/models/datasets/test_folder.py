@@ -27,15 +27,15 @@ def test_grey_pictures_keep_one_channel(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     found = folder.load(tmp_path)
     assert found.classes == ("cat", "dog")
-    assert found.parts["train"].labels.tolist() == [0, 0, 1]
-    np.testing.assert_array_equal(found.parts["train"].images[:, 0, 0], np.stack([GREY + 1, GREY + 2, GREY]))
+    assert found.splits["train"].labels.tolist() == [0, 0, 1]
+    np.testing.assert_array_equal(found.splits["train"].images[:, 0, 0], np.stack([GREY + 1, GREY + 2, GREY]))
 
 
 def test_one_coloured_picture_makes_all_coloured(tmp_path: Path) -> None:
     """If one image has colours, all have three channels."""
     write_picture(tmp_path / "a" / "1.png", COLOUR)
     write_picture(tmp_path / "b" / "1.png", GREY)
-    images = folder.load(tmp_path).parts["train"].images
+    images = folder.load(tmp_path).splits["train"].images
     np.testing.assert_array_equal(images[0, 0], COLOUR.transpose(2, 0, 1))
     np.testing.assert_array_equal(images[1, 0], np.stack([GREY] * 3))
 
@@ -47,7 +47,7 @@ def test_of_sixteen_bits_the_high_byte_counts(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     for name in ("1.png", "2.pgm"):
         Image.fromarray(deep).save(tmp_path / "a" / name)
-    images = folder.load(tmp_path).parts["train"].images
+    images = folder.load(tmp_path).splits["train"].images
     np.testing.assert_array_equal(images[:, 0], np.stack([GREY] * 3)[:, None])
 
 
@@ -56,7 +56,7 @@ def test_official_parts_are_respected(tmp_path: Path) -> None:
     for name in ("train/a/1.png", "train/b/1.png", "val/a/1.png", "test/b/1.png", "test/b/2.png"):
         write_picture(tmp_path / name, GREY)
     found = folder.load(tmp_path)
-    assert {part: examples.labels.tolist() for part, examples in found.parts.items()} == {
+    assert {part: examples.labels.tolist() for part, examples in found.splits.items()} == {
         "train": [0, 1],
         "validation": [0],
         "test": [1, 1],
@@ -69,7 +69,7 @@ def test_parts_in_a_subfolder_are_found(tmp_path: Path) -> None:
         write_picture(tmp_path / name, GREY)
     found = folder.load(tmp_path)
     assert found.classes == ("b", "fruit/a")
-    assert {part: len(examples.labels) for part, examples in found.parts.items()} == {"train": 2, "test": 1}
+    assert {part: len(examples.labels) for part, examples in found.splits.items()} == {"train": 2, "test": 1}
 
 
 def test_mixed_sizes_name_two_offenders(tmp_path: Path) -> None:
@@ -125,6 +125,6 @@ def test_damaged_pictures_are_one_error(pair: Path, data: st.DataObject) -> None
             damaged[index] ^= data.draw(st.integers(1, 255))
     (pair / "a" / "1.png").write_bytes(damaged)
     try:
-        assert folder.load(pair).parts["train"].images.shape == (2, 1, 3, 6, 4)
+        assert folder.load(pair).splits["train"].images.shape == (2, 1, 3, 6, 4)
     except InvalidDataset:
         pass

@@ -33,11 +33,11 @@ def test_both_parts_are_read(tmp_path: Path, packed: bool) -> None:
     write_idx(tmp_path, "t10k", IMAGES[:1], LABELS[:1], packed=packed)
     found = idx.load(tmp_path)
     assert found.classes == ("0", "1", "2")
-    np.testing.assert_array_equal(found.parts["train"].images, IMAGES[:, None, None])
-    np.testing.assert_array_equal(found.parts["train"].labels, LABELS)
-    assert found.parts["train"].labels.dtype == np.int64
-    assert found.parts["test"].images.shape == (1, 1, 1, 3, 5)
-    assert found.parts["train"].images.flags.writeable
+    np.testing.assert_array_equal(found.splits["train"].images, IMAGES[:, None, None])
+    np.testing.assert_array_equal(found.splits["train"].labels, LABELS)
+    assert found.splits["train"].labels.dtype == np.int64
+    assert found.splits["test"].images.shape == (1, 1, 1, 3, 5)
+    assert found.splits["train"].images.flags.writeable
 
 
 def test_dotted_names_are_read_too(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ def test_dotted_names_are_read_too(tmp_path: Path) -> None:
     (tmp_path / "train-images.idx3-ubyte").write_bytes(idx_bytes(IMAGES))
     (tmp_path / "train-labels.idx1-ubyte").write_bytes(idx_bytes(LABELS))
     assert idx.matches(tmp_path)
-    assert list(idx.load(tmp_path).parts) == ["train"]
+    assert list(idx.load(tmp_path).splits) == ["train"]
 
 
 @given(arrays.arrays(np.uint8, arrays.array_shapes(min_dims=1, max_dims=3, min_side=0, max_side=6)))

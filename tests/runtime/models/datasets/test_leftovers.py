@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from PIL import Image
 
 from drlctl.experiments.studies.video.frames import load_frames
 from drlctl.runtime.models.datasets.folder import list_pictures
-from drlctl.runtime.models.datasets.sounds import find_all_sounds, find_sounds
+from drlctl.runtime.models.datasets.sounds import find_sounds
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.pictures import find_all_pictures
 
@@ -18,7 +19,7 @@ READERS: dict[str, Callable[[Path], object]] = {
     "classes of pictures": list_pictures,
     "classes of sounds": lambda folder: list_pictures(folder, find_sounds),
     "all pictures": find_all_pictures,
-    "all sounds": find_all_sounds,
+    "all sounds": partial(find_sounds, pattern="**/*"),
     "frames": lambda folder: len(load_frames(folder / "pets/train/cat", 16)),
     "hash": hash_data,
 }

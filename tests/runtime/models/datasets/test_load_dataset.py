@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import FORMATS, detect, load_dataset
-from drlctl.runtime.models.datasets.splitting import SplitSpec, complete_splits
+from drlctl.runtime.models.datasets.splitting import complete_splits
 from tests.runtime.models.datasets.writers import write_cifar, write_idx, write_picture
 
 
@@ -35,7 +35,7 @@ def numbers(examples: Examples) -> list[int]:
 def test_splits_are_disjoint_whole_and_stratified(num_classes: int, each: int, seed: int) -> None:
     """Splits are disjoint, complete and stratified by class."""
     labels = np.repeat(np.arange(num_classes), each)
-    splits = complete_splits({"train": numbered(labels)}, SplitSpec(seed=seed))
+    splits = complete_splits({"train": numbered(labels)}, seed)
     assert sorted(number for part in splits.values() for number in numbers(part)) == list(range(len(labels)))
     for part in splits.values():
         counts = np.bincount(part.labels, minlength=num_classes)
@@ -46,7 +46,7 @@ def test_splits_are_disjoint_whole_and_stratified(num_classes: int, each: int, s
 def test_seed_decides() -> None:
     """The split depends on the seed only."""
     parts = {"train": numbered(np.repeat([0, 1, 2], 30))}
-    first, again, other = (numbers(complete_splits(parts, SplitSpec(seed=seed))["test"]) for seed in (1, 1, 2))
+    first, again, other = (numbers(complete_splits(parts, seed)["test"]) for seed in (1, 1, 2))
     assert first == again
     assert sorted(first) != sorted(other)
 
@@ -54,36 +54,29 @@ def test_seed_decides() -> None:
 def test_official_parts_stay_as_they_are() -> None:
     """Existing splits stay as they are, and missing ones come from the training split."""
     official = numbered(np.array([0, 1, 0]))
-    splits = complete_splits({"train": numbered(np.repeat([0, 1], 50)), "test": official}, SplitSpec(validation_fraction=0.2))
+    splits = complete_splits({"train": numbered(np.repeat([0, 1], 50)), "test": official}, 0)
     assert splits["test"] is official
-    assert len(splits["validation"].labels) == 20
-    assert len(splits["train"].labels) == 80
+    assert len(splits["validation"].labels) == 10
+    assert len(splits["train"].labels) == 90
 
 
 def test_official_parts_are_mixed_where_they_lie_class_by_class() -> None:
     """A split that is sorted by class is shuffled by the seed."""
     listed = numbered(np.repeat([0, 1, 2], 40))
     parts = {"train": listed, "validation": listed, "test": listed}
-    splits = complete_splits(parts, SplitSpec())
+    splits = complete_splits(parts, 0)
     for part in splits.values():
         assert set(part.labels[:20].tolist()) == {0, 1, 2}
         assert sorted(numbers(part)) == numbers(listed)
         np.testing.assert_array_equal(part.labels, listed.labels[numbers(part)])
-    assert numbers(complete_splits(parts, SplitSpec())["test"]) == numbers(splits["test"])
-    assert numbers(complete_splits(parts, SplitSpec(seed=1))["test"]) != numbers(splits["test"])
+    assert numbers(complete_splits(parts, 0)["test"]) == numbers(splits["test"])
+    assert numbers(complete_splits(parts, 1)["test"]) != numbers(splits["test"])
 
 
 def test_a_class_of_one_cannot_be_split() -> None:
     """A class with fewer examples than splits is refused."""
     with pytest.raises(InvalidDataset, match="every class"):
-        complete_splits({"train": numbered(np.array([0] * 30 + [1]))}, SplitSpec())
-
-
-@pytest.mark.parametrize("share", [0.0, 1.0, -1.0, float("nan")])
-def test_impossible_shares_are_refused(share: float) -> None:
-    """Shares must be above 0 and below 1."""
-    with pytest.raises(InvalidDataset, match="fractions"):
-        SplitSpec(validation_fraction=share)
+        complete_splits({"train": numbered(np.array([0] * 30 + [1]))}, 0)
 
 
 def test_form_is_found(tmp_path: Path) -> None:
@@ -109,7 +102,7 @@ def test_form_is_found(tmp_path: Path) -> None:
 
 def test_digits_are_built_in() -> None:
     """`digits` needs no path, and the error for an unknown name lists the built-in ones."""
-    dataset = load_dataset("digits", SplitSpec(seed=3))
+    dataset = load_dataset("digits", 3)
     assert dataset.classes == tuple("0123456789")
     assert {split: len(part.labels) for split, part in dataset.splits.items()} == {"train": 1100, "validation": 337, "test": 360}
     with pytest.raises(InvalidDataset, match="use digits or the path of a directory"):

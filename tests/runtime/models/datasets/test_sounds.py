@@ -17,11 +17,15 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.datasets.sounds import read_sound
-from drlctl.runtime.models.spec.variant_names import AddOptions
+from drlctl.runtime.models.datasets.sounds import fit_samples, read_samples
+from drlctl.runtime.models.spec.options import ModelOptions
 
 RATE_HZ = 8000
 FACTORY = f"{__name__}:Loudness"
+
+
+def read_sound(file: Path, shape: tuple[int, ...], rate_hz: int, *, standardise: bool = False) -> np.ndarray:
+    return fit_samples(read_samples(file, rate_hz), shape, standardise=standardise)
 
 
 def save_sound(path: Path, channels: np.ndarray, rate_hz: int = RATE_HZ) -> Path:
@@ -96,14 +100,14 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
         for number in range(12):
             save_sound(tmp_path / "sounds" / name / f"{number}.wav", rng.integers(-level, level, (300 + number, 1)))
     data = str(tmp_path / "sounds")
-    manifest = load_manifest(build_spec(add_spec(FACTORY, AddOptions(data=data, shape=(1, 1, 256))), tmp_path))
+    manifest = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256))), tmp_path))
     assert (manifest.classes, manifest.sampling_rate_hz) == (("loud", "quiet"), RATE_HZ)
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
-    unlabelled = load_manifest(build_spec(add_spec(FACTORY, AddOptions(unlabelled=data, shape=(1, 1, 256))), tmp_path))
+    unlabelled = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(unlabelled=data, shape=(1, 1, 256))), tmp_path))
     assert unlabelled.variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidConfig, match="or 1x16000 for sounds"):
-        add_spec(FACTORY, AddOptions(data=data))
+        add_spec(FACTORY, ModelOptions(data=data))
     with pytest.raises(InvalidConfig, match=r"one input of float32, like \[1, T\], got int64"):
-        add_spec(FACTORY, AddOptions(data=data, shape=(1, 256), dtype="int64"))
+        add_spec(FACTORY, ModelOptions(data=data, shape=(1, 256), dtype="int64"))
     with pytest.raises(InvalidConfig, match=r"got float32\[1, 80, 300\]; give others as arrays"):
-        add_spec(FACTORY, AddOptions(data=data, shape=(1, 80, 300)))
+        add_spec(FACTORY, ModelOptions(data=data, shape=(1, 80, 300)))

@@ -11,7 +11,7 @@ from onnx import TensorProto, helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.cut_points import MAX_CUT_TENSORS, SAME_WORK_FRACTION, Candidate, choose_cuts, find_cuts
+from drlctl.runtime.models.graph.cut_points import MAX_CUT_TENSORS, SAME_WORK_FRACTION, CutPoint, choose_cuts, find_cuts
 from drlctl.runtime.models.graph.partition import stage, stage_at
 from tests.runtime.models.graphs import CHANNELS, SHAPE, SIDE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
 
@@ -21,8 +21,8 @@ CONV_FLOPS = 2 * (4 * 6 * 6) * (4 * 3 * 3)
 ELEMENTS = 4 * 6 * 6
 
 
-def candidate(position: int, num_bytes: int, flops: int, exits: tuple[int, ...] = ()) -> Candidate:
-    return Candidate(position=position, tensors=(f"t{position}",), specs=(SPEC,), num_bytes=num_bytes, flops=flops, exits=exits)
+def candidate(position: int, num_bytes: int, flops: int, exits: tuple[int, ...] = ()) -> CutPoint:
+    return CutPoint(position=position, tensors=(f"t{position}",), specs=(SPEC,), num_bytes=num_bytes, flops=flops, exits=exits)
 
 
 def test_cuts_of_a_block_are_counted_by_hand() -> None:
@@ -152,11 +152,11 @@ def test_the_widest_gap_is_filled_first() -> None:
 
 
 def test_what_must_be_there_is_there_or_refused() -> None:
-    """Exits and required positions are always kept, and too few stages for them are refused."""
+    """Exits are always kept, and too few stages for them are refused."""
     found = [candidate(0, 10, 0), candidate(1, 900, 300, (0,)), candidate(2, 1, 301), candidate(3, 800, 600), candidate(4, 1, 1000, (1,))]
-    assert [cut.position for cut in choose_cuts(found, 3, required=(3,))] == [0, 1, 3, 4]
-    with pytest.raises(InvalidModel, match="make 3 stages, at most 2"):
-        choose_cuts(found, 2, required=(3,))
+    assert [cut.position for cut in choose_cuts(found, 2)] == [0, 1, 4]
+    with pytest.raises(InvalidModel, match="make 2 stages, at most 1"):
+        choose_cuts(found, 1)
 
 
 def test_a_hundred_blocks() -> None:
@@ -172,7 +172,7 @@ def test_a_hundred_blocks() -> None:
 
 
 @st.composite
-def candidate_lists(draw: st.DrawFn) -> list[Candidate]:
+def candidate_lists(draw: st.DrawFn) -> list[CutPoint]:
     """Ordered cuts with rising FLOPs, and the last exit at the end."""
     steps = draw(st.lists(st.tuples(st.integers(1, 1000), st.integers(0, 1000), st.booleans()), min_size=2, max_size=40))
     found, flops, exits = [], 0, 0
@@ -186,7 +186,7 @@ def candidate_lists(draw: st.DrawFn) -> list[Candidate]:
 
 
 @given(candidate_lists(), st.integers(4, 10))
-def test_choices_are_few_in_order_and_complete(found: list[Candidate], max_stages: int) -> None:
+def test_choices_are_few_in_order_and_complete(found: list[CutPoint], max_stages: int) -> None:
     """The choice keeps the order, the input and all exits, within the limit of stages."""
     chosen = choose_cuts(found, max_stages)
     assert 1 <= len(chosen) - 1 <= max_stages
@@ -196,7 +196,7 @@ def test_choices_are_few_in_order_and_complete(found: list[Candidate], max_stage
 
 
 @given(candidate_lists())
-def test_nothing_dominated_is_chosen(found: list[Candidate]) -> None:
+def test_nothing_dominated_is_chosen(found: list[CutPoint]) -> None:
     """Without a limit, no chosen cut has more bytes than another with the same FLOPs."""
     chosen = choose_cuts(found, len(found))
     near = SAME_WORK_FRACTION * found[-1].flops

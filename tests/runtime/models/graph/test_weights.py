@@ -30,7 +30,7 @@ def quantised() -> StagedGraph:
     model.graph.node.insert(0, cast)
     model.graph.input[0].CopyFrom(helper.make_tensor_value_info("image", onnx.TensorProto.UINT8, SHAPE))
     graph = stage(onnx.shape_inference.infer_shapes(model, strict_mode=True))
-    examples = draw_examples(TensorSpec(shape=SHAPE, dtype="uint8"), 16, np.random.default_rng(0))
+    examples = draw_examples([TensorSpec(shape=SHAPE, dtype="uint8")], 16, np.random.default_rng(0))
     return int8(graph, [examples.inputs(index) for index in range(16)])
 
 
@@ -48,7 +48,7 @@ def test_detached_segments_give_the_same_bits(graph: StagedGraph) -> None:
         part = thin.extract(*segment)
         session = trial_session(part, arrays)
         specs = [TensorSpec(shape=tuple(value.shape), dtype=np_dtype(value.type)) for value in session.get_inputs()]
-        tensors = [draw_examples(spec, 1, np.random.default_rng(3)).images[0] for spec in specs]
+        tensors = [draw_examples([spec], 1, np.random.default_rng(3)).images[0] for spec in specs]
         feeds = {value.name: tensor for value, tensor in zip(session.get_inputs(), tensors, strict=True)}
         for got, expected in zip(session.run(None, feeds), run(graph.extract(*segment), tensors), strict=True):
             np.testing.assert_array_equal(got, expected, err_msg=str(segment))
@@ -67,7 +67,7 @@ def test_detached_segments_are_small(graph: StagedGraph) -> None:
 def test_quantised_stages_split_transparently() -> None:
     """In int8, the parts of each cut compute exactly the same as the whole."""
     graph = quantised()
-    image = draw_examples(TensorSpec(shape=SHAPE, dtype="uint8"), 1, np.random.default_rng(4)).images[0]
+    image = draw_examples([TensorSpec(shape=SHAPE, dtype="uint8")], 1, np.random.default_rng(4)).images[0]
     wholes = [run(graph.extract(0, end, exit), [image])[0] for exit, end in enumerate(graph.exit_ends)]
     assert {spec.dtype for cut in range(graph.num_stages + 1) for spec in graph.specs(cut)} == {"uint8"}
     assert_splits_transparently(graph, [image], wholes, rtol=0)

@@ -9,36 +9,36 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.learn.compression import FORMS, Trained, lowres, slim
+from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork, lowres, slim
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import exit_accuracies, seeded, train_network
+from drlctl.runtime.models.learn.train import seeded
 from drlctl.runtime.models.networks.pixels import LowResolution, PixelInput
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, picture, stripes
+from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
 FIT = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=0)
-SHARES = {"dense": 1.0, "robust": 1.0, "narrow": 1.4, "lowres": 0.3, "pruned": 0.5, "slim": 0.25}
+SHARES = {"robust": 1.0, "narrow": 1.4, "lowres": 0.3, "pruned": 0.5, "slim": 0.25}
 
 
 def factory(width: float) -> nn.Module:
     """A residual network with two exits, and 32 channels at width 1."""
-    return add_exits(Residual(channels=round(32 * width)), picture(), at=["relu_1"])
+    return add_exits(Residual(channels=round(32 * width)), picture(), count=1)
 
 
 @pytest.fixture(scope="module")
-def trained() -> Trained:
+def trained() -> TrainedNetwork:
     """The trained network at full width."""
     with seeded(0):
         network = factory(1.0)
     train = stripes(300, 1)
-    train_network(network, train, FIT)
-    return Trained(network=network, factory=factory, train=train, fit=FIT)
+    train_seeded(network, train, FIT)
+    return TrainedNetwork(network=network, factory=factory, train=train, fit=FIT)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-def test_forms_are_smaller_and_still_right(trained: Trained, form: str) -> None:
+def test_forms_are_smaller_and_still_right(trained: TrainedNetwork, form: str) -> None:
     """Each compressed network has no more FLOPs than expected, the same exits and good accuracy, and the original does not change."""
     before = copy.deepcopy(trained.network.state_dict())
     shares: list[float] = []
@@ -48,26 +48,20 @@ def test_forms_are_smaller_and_still_right(trained: Trained, form: str) -> None:
     assert min(exit_accuracies(network, stripes(90, 2))) > 0.9
     assert all(torch.equal(value, before[name]) for name, value in trained.network.state_dict().items())
     assert not network.training
-    assert shares[-1:] == ([] if form == "dense" else [1.0])
+    assert shares[-1] == 1.0
 
 
 @pytest.mark.slow
-def test_narrow_layer_needs_an_early_exit(trained: Trained) -> None:
+def test_narrow_layer_needs_an_early_exit(trained: TrainedNetwork) -> None:
     """A network without early exits has no place for a narrow layer."""
     with pytest.raises(InvalidConfig, match="--exits 1 or more"):
-        FORMS["narrow"](Trained(network=Residual(), factory=lambda width: Residual(), train=trained.train, fit=FIT))
-
-
-def test_first_form_is_the_identity(trained: Trained) -> None:
-    """`dense` is the original network."""
-    assert next(iter(FORMS)) == "dense"
-    assert FORMS["dense"](trained, None) is trained.network
+        FORMS["narrow"](TrainedNetwork(network=Residual(), factory=lambda width: Residual(), train=trained.train, fit=FIT))
 
 
 def test_lower_resolution_averages_blocks() -> None:
     """A lower resolution is the mean of blocks, without incomplete ones."""
     image = torch.tensor([[[[0, 4, 9], [8, 8, 9], [9, 9, 9]]]], dtype=torch.uint8)
-    assert LowResolution(nn.Identity(), 2)(image).tolist() == [[[[5.0]]]]
+    assert LowResolution(nn.Identity())(image).tolist() == [[[[5.0]]]]
 
 
 def test_pixels_become_shares_of_white() -> None:
@@ -75,8 +69,8 @@ def test_pixels_become_shares_of_white() -> None:
     torch.testing.assert_close(PixelInput(nn.Identity())(torch.tensor([0, 51, 255], dtype=torch.uint8)), torch.tensor([0.0, 0.2, 1.0]))
 
 
-def test_networks_of_one_size_cannot_be_scaled_down(trained: Trained) -> None:
-    """Networks with a fixed input size, and reductions larger than the image, are refused."""
+def test_networks_of_one_size_cannot_be_scaled_down(trained: TrainedNetwork) -> None:
+    """Networks with a fixed input size are refused."""
 
     class Flat(nn.Module):
         def __init__(self) -> None:
@@ -86,10 +80,8 @@ def test_networks_of_one_size_cannot_be_scaled_down(trained: Trained) -> None:
         def forward(self, image: torch.Tensor) -> list[torch.Tensor]:
             return [self.linear(image.to(torch.float32).flatten(1))]
 
-    flat = Trained(network=Flat(), factory=lambda width: Flat(), train=trained.train, fit=FIT)
-    with pytest.raises(InvalidConfig, match="Flat does not work at 1/2"):
+    flat = TrainedNetwork(network=Flat(), factory=lambda width: Flat(), train=trained.train, fit=FIT)
+    with pytest.raises(InvalidConfig, match="Flat does not work at half"):
         lowres(flat)
     with pytest.raises(InvalidConfig, match="no width"):
         slim(flat)
-    with pytest.raises(InvalidConfig, match="1/13"):
-        lowres(trained, factor=13)

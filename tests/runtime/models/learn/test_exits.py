@@ -8,7 +8,7 @@ from torch import nn
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
-from drlctl.runtime.models.learn.exits import ExitHead, add_exits, find_places
+from drlctl.runtime.models.learn.exits import add_exits, find_places
 from tests.runtime.models.small_networks import Residual, picture, random_norms
 
 
@@ -30,7 +30,7 @@ def pictures() -> torch.Tensor:
 def test_last_exit_is_the_network(at: int) -> None:
     """The last exit gives the logits of the original network."""
     for network, images in ((chain().eval(), IMAGES), (random_norms(Residual()), pictures())):
-        logits = add_exits(network, images[:1], at=at)(images)
+        logits = add_exits(network, images[:1], count=at)(images)
         assert [tuple(branch.shape) for branch in logits] == [(len(images), logits[-1].shape[1])] * (at + 1)
         torch.testing.assert_close(logits[-1], network(images), rtol=0, atol=0)
 
@@ -55,21 +55,14 @@ def test_exits_are_spread_over_the_compute() -> None:
     """A number of exits is spread evenly over the FLOPs."""
     names = [place.name for place in find_places(chain(), IMAGES[:1])]
     for at, expected in ((1, names[:1]), (2, names[:2]), (3, names)):
-        network = add_exits(chain(), IMAGES[:1], at=at)
+        network = add_exits(chain(), IMAGES[:1], count=at)
         heads = [node.args[0].name for node in network.graph.nodes if str(node.target).startswith("exit_head")]
         assert heads == expected
 
 
-def test_named_places_are_taken_in_the_networks_order() -> None:
-    """Named exits are added in the network's order."""
-    network = add_exits(Residual(), picture(), at=["down_2", "stem_2"])
-    heads = [module for module in network.modules() if isinstance(module, ExitHead)]
-    assert [head.classify.in_features for head in heads] == [16, 32]
-
-
 def test_exits_need_only_their_prefix() -> None:
     """An exit's logits and gradients depend only on the layers before it."""
-    network = add_exits(Residual(), pictures()[:1], at=["relu_1"]).eval()
+    network = add_exits(Residual(), pictures()[:1], count=1).eval()
     before = network(pictures())
     later = [parameter for name, parameter in network.named_parameters() if name.startswith(("down", "second", "classify"))]
     with torch.no_grad():
@@ -87,7 +80,7 @@ def test_weights_are_shared_and_the_network_untouched() -> None:
     """The network with exits shares the original's weights, and the original does not change."""
     network = Residual().train()
     parameters = set(network.parameters())
-    extended = add_exits(network, picture(), at=1)
+    extended = add_exits(network, picture(), count=1)
     assert parameters < set(extended.parameters())
     assert extended.training
     assert network.training
@@ -101,7 +94,7 @@ def test_seed_draws_the_classifiers() -> None:
     torch.manual_seed(3)
     expected = torch.rand(2)
     torch.manual_seed(3)
-    first, again, other = (add_exits(network, picture(), at=1, seed=seed).exit_head_0.classify.weight for seed in (1, 1, 2))
+    first, again, other = (add_exits(network, picture(), count=1, seed=seed).exit_head_0.classify.weight for seed in (1, 1, 2))
     assert torch.equal(torch.rand(2), expected)
     assert torch.equal(first, again)
     assert not torch.equal(first, other)
@@ -118,12 +111,8 @@ class Branching(nn.Module):
 def test_what_cannot_have_exits_says_why() -> None:
     """The error says why exits cannot be added."""
     with pytest.raises(InvalidConfig, match="cannot be traced"):
-        add_exits(Branching(), torch.ones(1, 2), at=1)
+        add_exits(Branching(), torch.ones(1, 2), count=1)
     with pytest.raises(InvalidConfig, match="one tensor of logits"):
-        add_exits(add_exits(Residual(), picture(), at=1), picture(), at=1)
-    with pytest.raises(InvalidConfig, match="num_classes is 10, but Residual returns 3"):
-        add_exits(Residual(), picture(), at=1, num_classes=10)
+        add_exits(add_exits(Residual(), picture(), count=1), picture(), count=1)
     with pytest.raises(InvalidConfig, match=r"places for 1\.\.3"):
-        add_exits(Residual(), picture(), at=4)
-    with pytest.raises(InvalidConfig, match="stem_2, relu_1, down_2"):
-        add_exits(Residual(), picture(), at=["stem_2", "nowhere"])
+        add_exits(Residual(), picture(), count=4)

@@ -44,7 +44,7 @@ def test_exits_of_a_transformer() -> None:
     network, train, test = PixelInput(Patches()).eval(), stripes(120, 1), stripes(60, 2)
     example = torch.from_numpy(train.images[0])
     with pytest.raises(Untraceable):
-        add_exits(network, example, at=2)
+        add_exits(network, example, count=2)
     model = add_graph_exits(export_graph(network, example), train, 2, 3)
     graph = stage(model, examples=[train.images[0]])
     assert len(graph.exit_ends) == 3

@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.learn.network_variants import DENSE, make_forms
+from drlctl.runtime.models.learn.network_variants import make_forms
+from drlctl.runtime.models.spec.variant_names import DENSE
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 from tests.runtime.models.small_networks import SIDE, stripes
 
@@ -46,7 +47,7 @@ def test_kept_weights_meet_the_network_that_they_were_trained_in(tmp_path: Path)
     answers = []
     for _ in range(2):
         torch.rand(7)
-        network = make_forms(spec, 3, train, tmp_path / "kept.safetensors", lambda *progress: None)[DENSE].network
+        network = make_forms(spec, 3, train, tmp_path / "kept.safetensors", lambda *progress: None)[DENSE]
         with torch.no_grad():
             answers.append(np.asarray(network(image)[0]))
     np.testing.assert_array_equal(answers[0], answers[1])

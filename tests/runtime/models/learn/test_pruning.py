@@ -11,21 +11,24 @@ from torch import nn
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.pruning import Importance, prune, remove_channels
+from drlctl.runtime.models.learn.pruning import prune, remove_channels
 from tests.runtime.models.small_networks import Residual, picture, random_norms
 
 
 def network() -> nn.Module:
     """Residual blocks with depthwise convolutions, and three exits."""
-    return random_norms(add_exits(Residual(channels=32), picture(), at=2))
+    return random_norms(add_exits(Residual(channels=32), picture(), count=2))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("importance", "share"), [("batch_norm", 0.7), ("l1", 0.5), ("l2", 0.3)])
-def test_work_is_cut_to_the_share_asked_for(importance: Importance, share: float) -> None:
+@pytest.mark.parametrize(("has_norms", "share"), [(True, 0.7), (False, 0.5), (False, 0.3)])
+def test_work_is_cut_to_the_share_asked_for(has_norms: bool, share: float) -> None:
     """The pruned network has at most the given share of the FLOPs, and the same outputs."""
     before = network()
-    smaller = prune(before, picture(), flops_share=share, importance=importance, round_to=1)
+    for name, module in list(before.named_modules()):
+        if isinstance(module, nn.BatchNorm2d) and not has_norms:
+            before.set_submodule(name, nn.Identity())
+    smaller = prune(before, picture(), flops_share=share, round_to=1)
     ratio = count_flops(smaller, picture()) / count_flops(before, picture())
     assert share - 0.15 < ratio <= share
     assert count_parameters(smaller) < count_parameters(before)
@@ -37,7 +40,7 @@ def test_the_network_itself_is_left_alone() -> None:
     """Pruning does not change the original network."""
     before = network()
     expected = copy.deepcopy(before.state_dict())
-    remove_channels(before, picture(), ratio=0.5, importance="l2")
+    remove_channels(before, picture(), ratio=0.5, importance="l1")
     assert all(torch.equal(value, expected[name]) for name, value in before.state_dict().items())
 
 
@@ -59,7 +62,7 @@ def test_dead_channels_go_first_and_nothing_changes() -> None:
         for norm, dead in ((chain[1], [1, 4, 6, 7]), (chain[4], list(range(8)))):
             norm.weight[dead], norm.bias[dead] = 0.0, 0.0
             norm.weight.abs_()
-    extended = add_exits(chain, torch.zeros(1, 1, 12, 12), at=1)
+    extended = add_exits(chain, torch.zeros(1, 1, 12, 12), count=1)
     smaller = remove_channels(extended, torch.zeros(1, 1, 12, 12), ratio=0.5, importance="batch_norm")
     kept = [module.out_channels for module in smaller.modules() if isinstance(module, nn.Conv2d)]
     assert kept == [4, 8, 16]
@@ -75,10 +78,7 @@ def test_widths_are_rounded_to_blocks() -> None:
 
 
 def test_impossible_shares_are_refused() -> None:
-    """Shares outside 0 to 1, and those that would remove a whole layer, are refused."""
-    for share in (0.0, 1.0):
-        with pytest.raises(InvalidConfig, match="between 0 and 1"):
-            prune(network(), picture(), flops_share=share)
+    """A share that would remove a whole layer is refused."""
     with pytest.raises(InvalidConfig, match="increase flops_share"):
         prune(network(), picture(), flops_share=0.001)
 
@@ -100,8 +100,6 @@ class Reshaping(nn.Module):
 
 @pytest.mark.slow
 def test_networks_that_cannot_be_pruned_say_so() -> None:
-    """Networks without batch normalisation, or with constant shapes, are refused."""
-    with pytest.raises(InvalidConfig, match="no batch normalisation"):
-        prune(Reshaping(), picture(), flops_share=0.5)
+    """Networks with constant shapes are refused."""
     with pytest.raises(InvalidConfig, match="cannot be pruned"):
         remove_channels(Reshaping(), picture(), ratio=0.5, importance="l1")

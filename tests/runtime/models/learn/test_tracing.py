@@ -38,7 +38,7 @@ class Dropping(nn.Module):
 def test_functional_dropout_follows_the_mode(passed_by: str) -> None:
     """Functional dropout is active only in training mode."""
     network = Dropping(passed_by)
-    with_exits = add_exits(network, IMAGE, at=1)
+    with_exits = add_exits(network, IMAGE, count=1)
     assert network.training
     torch.manual_seed(0)
     with_exits.train()
@@ -50,4 +50,4 @@ def test_functional_dropout_follows_the_mode(passed_by: str) -> None:
 def test_another_computation_in_training_is_refused() -> None:
     """A branch on `self.training` is refused, because tracing would fix it."""
     with pytest.raises(InvalidConfig, match=r"must not branch on self\.training"):
-        add_exits(Dropping("branch"), IMAGE, at=1)
+        add_exits(Dropping("branch"), IMAGE, count=1)

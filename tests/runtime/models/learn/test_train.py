@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -13,9 +14,9 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import Teacher, exit_accuracies, exit_logits, one_thread, seeded, train_network
+from drlctl.runtime.models.learn.train import Teacher, seeded
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, picture, stripes
+from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
 SPEC = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=1)
 TRAIN, TEST = stripes(300, 1), stripes(90, 2)
@@ -24,7 +25,7 @@ TRAIN, TEST = stripes(300, 1), stripes(90, 2)
 def untrained(seed: int = 0) -> nn.Module:
     """A residual network with two exits."""
     with seeded(seed):
-        return add_exits(Residual(), picture(), at=["relu_1"])
+        return add_exits(Residual(), picture(), count=1)
 
 
 def same(a: nn.Module, b: nn.Module) -> bool:
@@ -37,7 +38,7 @@ def test_every_exit_learns_and_progress_is_told() -> None:
     """Both exits learn to classify the stripes, and progress is reported."""
     shares: list[float] = []
     network = untrained()
-    train_network(network, TRAIN, SPEC, flip=True, progress=shares.append)
+    train_seeded(network, TRAIN, msgspec.structs.replace(SPEC, flip=True), progress=shares.append)
     assert not network.training
     assert min(exit_accuracies(network, TEST)) > 0.9
     assert shares == pytest.approx([step / 45 for step in range(1, 46)])
@@ -52,7 +53,7 @@ def test_seed_decides_and_the_callers_state_is_kept() -> None:
     expected = torch.rand(3)
     torch.manual_seed(5)
     for network, seed in zip(networks, (1, 1, 2), strict=True):
-        train_network(network, TRAIN, FitSpec(epochs=1, seed=seed), flip=True)
+        train_seeded(network, TRAIN, FitSpec(epochs=1, seed=seed, flip=True))
     assert torch.equal(torch.rand(3), expected)
     assert torch.get_num_threads() == threads
     assert same(networks[0], networks[1])
@@ -62,7 +63,7 @@ def test_seed_decides_and_the_callers_state_is_kept() -> None:
 def test_exit_without_weight_is_not_trained() -> None:
     """An exit with weight 0 gets no gradient."""
     network = untrained()
-    train_network(network, TRAIN, FitSpec(epochs=1), exit_weights=[0.0, 1.0])
+    train_seeded(network, TRAIN, FitSpec(epochs=1), exit_weights=[0.0, 1.0])
     head = network.get_submodule("exit_head_0")
     assert all(not parameter.grad.any() for parameter in head.parameters() if parameter.grad is not None)
 
@@ -93,11 +94,11 @@ class _AsList(nn.Module):
 def test_student_imitates_at_every_exit() -> None:
     """With distillation only, the student learns at both exits, even from wrong labels."""
     teacher = untrained()
-    train_network(teacher, TRAIN, SPEC)
+    train_seeded(teacher, TRAIN, SPEC)
     before = copy.deepcopy(teacher)
     shuffled = Examples(images=TRAIN.images, labels=np.random.default_rng(0).permutation(TRAIN.labels))
     student = untrained(seed=1)
-    train_network(student, shuffled, SPEC, teacher=Teacher(network=teacher, share=1.0))
+    train_seeded(student, shuffled, SPEC, teacher=Teacher(network=teacher, share=1.0))
     assert min(exit_accuracies(student, TEST)) > 0.9
     assert same(teacher, before)
 
@@ -116,21 +117,11 @@ def test_augmentation_moves_and_mirrors() -> None:
     assert 150 < (columns == 6).sum() < 250
 
 
-def test_logits_do_not_depend_on_the_batch() -> None:
-    """Logits of many images are those of each image alone, [E, N, C]."""
-    network = untrained()
-    logits = exit_logits(network, np.concatenate([TEST.images] * 3))
-    assert logits.shape == (2, 270, 3)
-    with one_thread(), torch.no_grad():
-        alone = [branch.numpy()[0] for branch in network(torch.from_numpy(TEST.images[7]))]
-    np.testing.assert_allclose(logits[:, 7], alone, rtol=1e-4, atol=1e-5)
-
-
 def test_impossible_training_is_refused() -> None:
     """Too few examples, a wrong number of exit weights, and a temperature of 0 are refused."""
     with pytest.raises(InvalidConfig, match="do not fill one batch"):
-        train_network(untrained(), stripes(19, 0), SPEC)
+        train_seeded(untrained(), stripes(19, 0), SPEC)
     with pytest.raises(InvalidConfig, match="3 exit weights for 2 exits"):
-        train_network(untrained(), TRAIN, SPEC, exit_weights=[1.0, 1.0, 1.0])
+        train_seeded(untrained(), TRAIN, SPEC, exit_weights=[1.0, 1.0, 1.0])
     with pytest.raises(InvalidConfig, match="temperature"):
         Teacher(network=untrained(), temperature=0.0)

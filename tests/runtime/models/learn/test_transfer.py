@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -16,14 +17,14 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import exit_accuracies, seeded, train_network
+from drlctl.runtime.models.learn.train import seeded
 from drlctl.runtime.models.learn.trained_network import ListedLogits
 from drlctl.runtime.models.learn.transfer import FrozenLayers, freeze_start, replace_head, split_frozen
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
-from drlctl.runtime.models.spec.variant_names import BuildOptions
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec
 from drlctl.runtime.pictures import PictureSpec
-from tests.runtime.models.small_networks import Residual, picture, stripes
+from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
 SIDE = 16
 FACTORY = f"{__name__}:pretrained"
@@ -92,18 +93,18 @@ def test_training_of_the_other_layers(num_exits: int) -> None:
     """The frozen layers run in ONNX Runtime: outputs are the same, exits before and after the border learn, and frozen layers stay."""
     with seeded(0):
         network: nn.Module = Residual()
-        train_network(ListedLogits(network), stripes(300, 3), FIT)
+        train_seeded(ListedLogits(network), stripes(300, 3), FIT)
         freeze_start(network, picture(), 0.5)
         replace_head(network, picture(), 3)
         network = PixelInput(Normalised(network, PictureSpec(scale=1.0)))
-        network = add_exits(network, picture(), at=num_exits) if num_exits else ListedLogits(network, is_tensor=True)
+        network = add_exits(network, picture(), count=num_exits) if num_exits else ListedLogits(network, is_tensor=True)
     before = copy.deepcopy(network.eval())
     frozen, trained = split_frozen(network, picture())
     assert isinstance(frozen, FrozenLayers)
     images = torch.from_numpy(stripes(5, 1).images[:, 0])
     for found, expected in zip(trained.eval()(images, *frozen(images)), network(images), strict=True):
         torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
-    train_network(network, stripes(300, 1), FIT)
+    train_seeded(network, stripes(300, 1), FIT)
     assert exit_accuracies(network, stripes(90, 2))[-1] > 0.9
     for (name, old), new in zip(before.named_parameters(), network.parameters(), strict=True):
         assert torch.equal(old, new) != new.requires_grad, name
@@ -140,10 +141,10 @@ def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monk
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
     with seeded(0):
         torch.save(pretrained().state_dict(), tmp_path / "weights.pt")
-    options = BuildOptions(
+    options = ModelOptions(
         weights=str(tmp_path / "weights.pt"), shape=(1, 3, SIDE, SIDE), variants=("fp32", "robust"), num_exits=1, freeze=0.2, epochs=12
     )
-    spec = make_spec(FACTORY, str(photographs), options)
+    spec = make_spec(FACTORY, msgspec.structs.replace(options, data=str(photographs)))
     assert (spec.name, spec.fit.frozen_share, spec.new_head) == (f"pretrained+1@{photographs.name}", 0.2, True)
     manifest = load_manifest(build_spec(spec, tmp_path))
     assert manifest.classes == ("fruit/apple/red", "fruit/pear", "milk")
@@ -155,4 +156,4 @@ def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monk
 def test_options_of_trained_networks_need_one(photographs: Path) -> None:
     """Freezing is refused for a network that is trained from scratch."""
     with pytest.raises(InvalidConfig, match="--freeze needs --weights"):
-        make_spec(FACTORY, str(photographs), BuildOptions(freeze=0.5))
+        make_spec(FACTORY, ModelOptions(data=str(photographs), freeze=0.5))

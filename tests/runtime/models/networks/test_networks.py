@@ -14,7 +14,7 @@ from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.batch_axis import for_batches
-from drlctl.runtime.models.graph.cut_points import Candidate, find_cuts
+from drlctl.runtime.models.graph.cut_points import CutPoint, find_cuts
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.partition import cuts_after, stage, stage_at
 from drlctl.runtime.models.learn.export import export_graph
@@ -37,7 +37,7 @@ class Exported(NamedTuple):
     example: torch.Tensor
     expected: list[np.ndarray]
     model: onnx.ModelProto
-    cuts: tuple[Candidate, ...]
+    cuts: tuple[CutPoint, ...]
 
 
 SMALL: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load as load_state
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.added.imported_files import import_weights
-from drlctl.runtime.models.networks.state_dicts import with_names_of
+from drlctl.runtime.models.networks.state_dicts import as_safetensors, with_names_of
 
 
 def network(name: str = "body") -> nn.Module:
@@ -21,7 +20,7 @@ def network(name: str = "body") -> nn.Module:
 
 def load(checkpoint: object, target: nn.Module, folder: Path) -> None:
     torch.save(checkpoint, folder / "net.pt")
-    target.load_state_dict(with_names_of(target, load_file(import_weights(folder / "net.pt", folder))))
+    target.load_state_dict(with_names_of(target, load_state(as_safetensors(folder / "net.pt"))))
 
 
 @pytest.mark.parametrize(

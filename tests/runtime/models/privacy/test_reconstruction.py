@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidInput
+from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.datasets.digits import load_splits
 from drlctl.runtime.models.privacy.leakage import averaged, measure_privacy
@@ -83,21 +83,19 @@ def test_a_convolution_is_inverted_locally(pictures: tuple[np.ndarray, np.ndarra
 
 
 def test_impossible_attacks_are_refused(pictures: tuple[np.ndarray, np.ndarray]) -> None:
-    """Fewer images than a batch, and zero epochs, are refused."""
+    """Fewer images than a batch are refused."""
     with pytest.raises(InvalidConfig, match="one batch"):
         Attacker([pictures[0][:5]], pictures[0][:5] / 255, QUICK)
-    with pytest.raises(InvalidConfig, match="epochs"):
-        AttackSpec(epochs=0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("variant", "codec"), [("fp32", "identity"), ("int8", "identity"), ("fp32", "topk10")])
-def test_every_cut_is_judged(tiny_cache: Path, variant: str, codec: str) -> None:
+@pytest.mark.parametrize("variant", ["fp32", "int8"])
+def test_every_cut_is_judged(tiny_cache: Path, variant: str) -> None:
     """Every cut has figures, and those of cut 0 are for the image itself."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())
     splits = load_splits(seed=1)
     own, unseen = splits["train"].images[:256], splits["test"].images[:40]
-    cuts = measure_privacy(Engine(directory), variant, own, unseen, codec=codec, spec=QUICK)
+    cuts = measure_privacy(Engine(directory), variant, own, unseen, QUICK)
     assert [cut.cut for cut in cuts] == [0, 1, 2]
     assert (cuts[0].leakage, cuts[0].nmse, cuts[0].ssim) == (1.0, 0.0, 1.0)
     for cut in cuts[1:]:
@@ -107,14 +105,12 @@ def test_every_cut_is_judged(tiny_cache: Path, variant: str, codec: str) -> None
         assert cut.guesses.shape == (40, 1, 64, 64)
 
 
-def test_only_pictures_and_known_codecs_are_attacked(tiny_cache: Path) -> None:
-    """Inputs that are no images, and unknown codecs, are refused."""
+def test_only_pictures_are_attacked(tiny_cache: Path) -> None:
+    """Inputs that are no images are refused."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())
     images = load_splits(seed=1)["train"].images[:32]
     with pytest.raises(InvalidInput, match="needs a model of pictures"):
-        measure_privacy(Engine(directory), "fp32", np.zeros((8, 1, 100), np.float32), images)
-    with pytest.raises(InvalidDecision, match="zip"):
-        measure_privacy(Engine(directory), "fp32", images, images, codec="zip")
+        measure_privacy(Engine(directory), "fp32", np.zeros((8, 1, 100), np.float32), images, QUICK)
 
 
 def test_large_maps_are_averaged_in_blocks() -> None:

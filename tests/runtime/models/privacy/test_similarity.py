@@ -46,12 +46,12 @@ def test_constant_pictures_by_hand() -> None:
     assert ssim(x, 2 * x) == pytest.approx((0.16 + 1e-4) / (0.2 + 1e-4))
 
 
-@given(seed=st.integers(0, 99), value_range=st.sampled_from((1.0, 255.0)))
-def test_ssim_is_symmetric_and_1_for_equal_pictures(seed: int, value_range: float) -> None:
-    """SSIM is symmetric, 1 for equal images, and does not depend on the unit."""
+@given(seed=st.integers(0, 99))
+def test_ssim_is_symmetric_and_1_for_equal_pictures(seed: int) -> None:
+    """SSIM is symmetric, and 1 for equal images."""
     x, y = pictures(seed), pictures(seed + 1)
     assert ssim(x, x) == pytest.approx(1.0)
-    assert ssim(x * value_range, y * value_range, value_range) == pytest.approx(ssim(y, x))
+    assert ssim(x, y) == pytest.approx(ssim(y, x))
     assert ssim(x, y) < 1
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.models.spec.fingerprints import code, follow_imports, hash_data, hash_factory, read_source
+from drlctl.runtime.models.spec.fingerprints import follow_imports, hash_data, hash_factory, read_source
 
 SAMPLE = """
 from __future__ import annotations
@@ -38,9 +37,13 @@ else: assert x, "no"
 """
 
 
+def code(text: str) -> str:
+    return read_source(text.encode()).sha256
+
+
 def test_every_version_of_python_gives_the_same() -> None:
     """The hash is the same in all supported versions of Python."""
-    assert hashlib.sha256(code(SAMPLE).encode()).hexdigest()[:16] == "6f83498a81df9313"
+    assert code(SAMPLE)[:16] == "6f83498a81df9313"
 
 
 def test_only_code_counts() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from drlctl import runtime
 from drlctl.runtime.models.spec import identity
-from drlctl.runtime.models.spec.fingerprints import Source
+from drlctl.runtime.models.spec.fingerprints import ModuleCode
 from drlctl.runtime.models.spec.identity import RUNTIME, content_key, sources_of, weights_key
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
@@ -17,6 +17,7 @@ DIGITS = ZOO["digits-cnn"]
 TRAINING = (
     "artifacts.examples",
     "models.datasets.digits",
+    "models.datasets.sample",
     "models.learn.exits",
     "models.networks.blocks",
     "models.networks.digits",
@@ -28,6 +29,7 @@ BUILDING = (
     "inference.early_exit",
     "inference.engine",
     "models.building.builder",
+    "models.building.from_torch",
     "models.learn.compression",
     "models.quantise.graph_variants",
     "models.building.measure",
@@ -41,6 +43,7 @@ UNRELATED = (
     "inference.tenancy",
     "messages",
     "models.build",
+    "models.building.from_onnx",
     "models.difficulty",
     "models.spec.identity",
     "models.networks.resnet",
@@ -59,7 +62,7 @@ def test_a_change_reaches_what_depends_on_it(
     sources, before = dict(identity._all_sources()), (content_key(DIGITS), weights_key(DIGITS))
     for module in modules:
         name = f"{RUNTIME}.{module}"
-        edited = sources | {name: Source("edited", sources[name].imports)} if name in sources else sources
+        edited = sources | {name: ModuleCode("edited", sources[name].imports)} if name in sources else sources
         monkeypatch.setattr(identity, "_all_sources", lambda edited=edited: edited)
         assert (content_key(DIGITS) != before[0], weights_key(DIGITS) != before[1]) == (changes_model, changes_weights), module
 
@@ -85,7 +88,7 @@ def test_keys_follow_the_specification(tiny_spec: ModelSpec) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", ["", '{"text_sha256": "0", "sources": {}}', None])
+@pytest.mark.parametrize("kept", ["", '["0", {}]', None])
 def test_the_key_does_not_depend_on_what_is_kept(kept: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A damaged or outdated cache of parsed sources does not change the keys."""
     expected = identity._all_sources()

@@ -12,7 +12,7 @@ from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, Va
 
 def test_names_are_those_of_the_registries() -> None:
     """The lists of names equal the registries, which need torch."""
-    assert tuple(FORMS) == FORM_NAMES
+    assert tuple(FORMS) == FORM_NAMES[1:]
     assert tuple(VARIANTS) == GRAPH_NAMES
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.runtime.transport.codecs.measuring import correct_after_codec, measure_codec
+from drlctl.runtime.transport.codecs.measuring import measure_codec
 
 SAMPLES = [[np.full((2, 50), value, np.float32), np.arange(8, dtype=np.uint8)] for value in (0.0, 1.0, 3.0)]
 
@@ -17,13 +17,3 @@ def test_bytes_are_those_of_the_frames() -> None:
     assert cost.encode_s.shape == cost.decode_s.shape == (3,)
     assert (cost.encode_s > 0).all()
     assert (cost.decode_s > 0).all()
-
-
-def test_a_lossy_codec_makes_some_answers_wrong() -> None:
-    """The result has a 1 for each sample whose answer is still correct."""
-
-    def is_correct(index: int, tensors: list[np.ndarray]) -> bool:
-        return bool(tensors[0].sum() == SAMPLES[index][0].sum())
-
-    assert correct_after_codec("identity", SAMPLES, is_correct).tolist() == [1, 1, 1]
-    assert correct_after_codec("topk10", SAMPLES, is_correct).tolist() == [1, 0, 0]

@@ -1,0 +1,257 @@
+"""The output of `drlctl models` as text.  The commands import it when they run, so that `drlctl --help` stays quick."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drlctl.console.output import print_text
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.terminal import print_grid
+from drlctl.experiments.results.metrics import saving_text
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.inference.difficulty import DifficultyCard
+from drlctl.runtime.inference.quality import KINDS
+from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.spec.settings import ASSUMED
+from drlctl.runtime.models.spec.zoo import ModelSpec
+from drlctl.workflows.modelling.building import Built, VariantReport, report
+from drlctl.workflows.modelling.models import Entry
+
+if TYPE_CHECKING:
+    from drlctl.workflows.modelling.splitting import Cut, Split
+
+ADDED_FOLDER = "added as a folder"
+
+
+def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
+    """Print a model that was built.  `with_exits`: also how the requests of each variant leave at its exits."""
+    _print_heading(built)
+    _print_variants(built, wide)
+    for variant, figures in built.variants.items() if with_exits else ():
+        _print_exits(variant, figures, built.exit_ends, wide)
+
+
+def print_compressed(built: Built, wide: bool) -> None:
+    """Print a model's variants, and the time of each stage."""
+    _print_heading(built)
+    _print_variants(built, wide)
+    print_text()
+    print_text("ms of each stage")
+    stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
+    rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
+    print_grid(Grid(header=("variant", *stages), rows=rows), wide=wide)
+
+
+def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
+    """Print a network that was added, and the next command."""
+    _print_heading(built)
+    _print_description(built, wide)
+    _print_variants(built, wide, "agreement" if is_unlabelled else "test accuracy")
+    print_text()
+    print_text("difference: the largest of any output value to that of the untouched model, at any cut")
+    if is_unlabelled:
+        print_text(f"agreement: {_describe_answer(built.answer)}")
+    _print_remarks(built)
+    if any(variant.accuracy for variant in built.variants.values()):
+        print_text(f"next: drlctl train --model {built.name}")
+    else:
+        print_text(f"next: drlctl up --model {built.name}; to train a policy, add it again with --data or --unlabelled")
+
+
+def _print_description(built: Built, wide: bool) -> None:
+    """Print the inputs and outputs of a user's network, and its settings."""
+    for side, types in (("input ", built.inputs), ("output", built.outputs)):
+        for own in types:
+            print_text(f"{side}    {own.name} {own}")
+    if built.settings:
+        print_text()
+        rows = tuple((setting.option, setting.origin, setting.value) for setting in built.settings)
+        print_grid(Grid(header=("setting", "from", "value"), rows=rows, prose="value"), wide=wide)
+        print_text()
+
+
+def _print_remarks(built: Built) -> None:
+    """Print what a model lacks, and the signs that its settings are wrong."""
+    for note in built.notes:
+        print_text(f"note: {note}")
+    if any(setting.origin == ASSUMED for setting in built.settings):
+        print_text("note: check the assumed settings; the comparison cannot show whether they are those of the training")
+    for warning in built.warnings:
+        print_text(f"warning: {warning}")
+
+
+def _describe_answer(kind: str) -> str:
+    """The condition under which a variant's answer is right."""
+    if kind == CLASS:
+        return "an answer is right if it is the class that the untouched model finds"
+    return f"an answer ({kind}) is right if its score, {KINDS[kind].measure}, is at least {KINDS[kind].right_from:g}"
+
+
+def _print_heading(built: Built) -> None:
+    """Print the name, stages, version and folder of a model."""
+    *early, num_stages = built.exit_ends
+    stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
+    exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
+    print_text(f"{built.name}: {stages}{exits}; version {built.version}")
+    print_text(built.directory)
+    print_text()
+
+
+def _print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
+    """Print a table of the variants.  `quality`: the title of their share of right answers."""
+    scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
+    rows = tuple(_row(variant, report, scored=scored) for variant, report in built.variants.items())
+    loaded = all(report.loaded_bytes is not None for report in built.variants.values())
+    header = (
+        *("variant", quality, *(["mean score"] if scored else [])),
+        *("difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
+    )
+    print_grid(Grid(header=header, rows=rows), wide=wide)
+
+
+def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...]:
+    whole_s = sum(report.stage_reference_s) + report.head_reference_s[-1]
+    return (
+        variant,
+        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy) or "-",
+        *([" ".join(f"{score:.3f}" for score in report.mean_score)] if scored else []),
+        "-" if report.largest_difference is None else f"{report.largest_difference:.2g}",
+        f"{whole_s * 1e3:.3f}",
+        f"{report.num_parameters:,}",
+        f"{report.flops / 1e6:.2f}",
+        f"{report.stored_bytes / 1e3:,.0f}",
+        *([f"{report.loaded_bytes / 1e6:.1f}"] if report.loaded_bytes is not None else []),
+    )
+
+
+def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
+    print_text()
+    print_text(f"variant {variant}")
+    sure = report.confidence
+    thresholds = [f"{threshold:.4f}" for threshold in sure.thresholds] if sure else []
+    shares = [f"{share:.1%}" for share in sure.shares] if sure else ["100.0%"]
+    cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
+    rows = tuple((str(exit), str(end), f"{right:.1%}", below, share) for exit, (end, right, below, share) in enumerate(cells))
+    header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
+    print_grid(Grid(header=header, rows=rows), wide=wide)
+    if sure:
+        print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {saving_text(sure.saved_fraction, 'the time')}")
+
+
+def print_entry(entry: Entry, wide: bool) -> None:
+    """Print a model with its stages, exits and variants."""
+    spec = entry.spec
+    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else ADDED_FOLDER})")
+    print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _inputs(entry).items())}")
+    if spec is not None:
+        print_text(f"training  {_training(spec)}")
+    if entry.manifest is None:
+        print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` shows its cuts")
+        return
+    print_text(f"version   {entry.version}")
+    print_text(f"built     {entry.directory}")
+    print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
+    if spec is not None and spec.dataset and not spec.has_labels:
+        print_text(f"quality   {_describe_answer(entry.manifest.answer)}")
+    built = report(Path(entry.directory or ""))
+    _print_description(built, wide)
+    _print_remarks(built)
+    for name, variant in entry.manifest.variants.items():
+        _show_variant(name, variant, entry.manifest, wide)
+    if entry.difficulty is not None:
+        print_difficulty(entry.difficulty, wide)
+
+
+def _training(spec: ModelSpec) -> str:
+    if spec.is_trained_here and spec.fit.epochs:
+        return f"{spec.fit.epochs} epochs on {spec.dataset}"
+    if not spec.dataset:
+        return "none"
+    measured = "accuracy" if spec.has_labels else "agreement with the network's own answers"
+    return f"none; {measured} measured on {spec.dataset}"
+
+
+def print_difficulty(card: DifficultyCard, wide: bool) -> None:
+    """Print how well the errors of each exit are predicted from the input, and whether the prediction is used."""
+    print_text()
+    print_text(f"prediction of errors from the input, fitted to {card.num_samples} validation pictures and evaluated on the test split:")
+    rows = tuple(
+        (
+            exit.variant,
+            str(exit.exit),
+            "yes" if exit.predicted else "no",
+            "-" if exit.auc is None else f"{exit.auc:.2f}",
+            f"{exit.log_loss:.4f}",
+            f"{exit.base_log_loss:.4f}",
+            str(exit.num_errors),
+        )
+        for exit in card.exits
+    )
+    print_grid(Grid(header=("variant", "exit", "used", "AUC", "log loss", "log loss of the base rate", "errors"), rows=rows), wide=wide)
+    print_text("A prediction is used if it is clearly better than the base rate.")
+
+
+def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
+    print_text()
+    print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
+    accuracy, score = variant.accuracy.get("test", ()), variant.mean_score.get("test", ())
+    rows = []
+    for number, specs in enumerate(variant.cuts):
+        seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}" if number < len(variant.stage_reference_s) else ""
+        leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
+        exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
+        if leaving and score and manifest.answer != CLASS:
+            exits += f" (mean score {score[leaving[-1]]:.3f})"
+        rows.append((str(number), f"{variant.cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
+    print_grid(Grid(header=("cut", "bytes", "next stage ms", "exit", "tensors"), rows=tuple(rows), prose="tensors"), wide=wide)
+
+
+def _listed(entry: Entry) -> tuple[str, ...]:
+    spec = entry.spec
+    return (
+        entry.name,
+        entry.version or "not built",
+        " ".join(map(_describe, _inputs(entry).values())),
+        spec.dataset or "-" if spec is not None else "-",
+        ", ".join(entry.variants),
+        spec.factory or "ONNX file" if spec is not None else ADDED_FOLDER,
+    )
+
+
+def _inputs(entry: Entry) -> dict[str, TensorSpec]:
+    if entry.manifest is not None:
+        return dict(zip(entry.manifest.input_names, entry.manifest.inputs, strict=False))
+    return entry.spec.inputs if entry.spec is not None else {}
+
+
+def _describe(spec: TensorSpec) -> str:
+    """ "float32[1,3,64,64]"."""
+    return f"{spec.dtype}[{','.join(str(extent) for extent in spec.shape)}]"
+
+
+def _cut_row(cut: Cut) -> tuple[str, ...]:
+    number = "-" if cut.stages is None else str(cut.stages)
+    exits = ",".join(str(exit) for exit in cut.exits)
+    tensors = " ".join(f"{name}:{_describe(spec)}" for name, spec in zip(cut.tensors, cut.specs, strict=True))
+    return number, f"{cut.num_bytes:,}", str(cut.position), f"{cut.flops_fraction:.1%}", exits, tensors
+
+
+def print_list(entries: list[Entry], wide: bool) -> None:
+    """Print a table of models."""
+    header = ("model", "version", "input", "trained on", "variants", "factory")
+    print_grid(Grid(header=header, rows=tuple(map(_listed, entries)), prose="variants"), wide=wide)
+
+
+def print_split(split: Split, wide: bool, *, every: bool) -> None:
+    """Print the chosen cuts of a network, or all possible ones."""
+    chosen = [cut for cut in split.cuts if cut.stages is not None]
+    shown = split.cuts if every else chosen
+    exits = ", ".join(f"exit {exit} after {end}" for exit, end in enumerate(split.exit_ends))
+    print_text(f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters, {len(chosen) - 1} stages ({exits})")
+    print_text()
+    header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
+    print_grid(Grid(header=header, rows=tuple(_cut_row(cut) for cut in shown), prose="tensors"), wide=wide)
+    print_text()
+    print_text(f"{len(split.cuts)} possible cuts, {len(chosen)} chosen; cut 0 is the input, and the last exit's head follows the last cut")

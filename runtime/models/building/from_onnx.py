@@ -1,0 +1,28 @@
+"""Build the model of a user's ONNX file.  This needs no torch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.building.builder import Exported, Original, converter, write_model
+from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.graph.onnx_file import graph_size, read_graph, without_maps
+from drlctl.runtime.models.graph.untouched import in_onnx_runtime
+from drlctl.runtime.models.spec.variant_names import DENSE
+from drlctl.runtime.progress import Progress
+
+if TYPE_CHECKING:
+    from drlctl.runtime.models.spec.zoo import ModelSpec
+
+
+def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> None:
+    """Write the model into an empty directory.  Raises like `examples_of` and `write_model`."""
+    if not spec.own_inputs:
+        raise InvalidModel(f"an earlier drlctl added {spec.name}, so it cannot be changed; add it again with `drlctl models add`")
+    progress("reading the data", 0.0)
+    classes, splits = examples_of(spec)
+    model = read_graph(file)
+    original = Original({DENSE: Exported(without_maps(model), *graph_size(model))}, in_onnx_runtime(model), converter(spec))
+    write_model(spec, original, classes, splits, directory, progress)

@@ -1,0 +1,95 @@
+"""Build the model of a PyTorch network: train and compress it if it is specified so, and export it.  Needs the `train` extra."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+from torch import nn
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
+from drlctl.runtime.models.building.comparison import Tensors
+from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.learn.counting import count_flops, count_parameters
+from drlctl.runtime.models.learn.export import export_graph, in_pytorch
+from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_features
+from drlctl.runtime.models.learn.network_variants import check_forms, make_forms
+from drlctl.runtime.models.learn.train import one_thread
+from drlctl.runtime.models.learn.trained_network import untrained_network
+from drlctl.runtime.models.networks.factories import find_factory
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.spec.fingerprints import hash_factory
+from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
+from drlctl.runtime.progress import Progress
+
+if TYPE_CHECKING:
+    from drlctl.runtime.models.spec.zoo import ModelSpec
+
+NUM_TRIAL_IMAGES = 4
+"""Number of pictures for the trial quantisation before the training."""
+TRAINING_SHARE = 0.8
+"""Training's share of the whole build, for the progress report."""
+
+
+def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -> None:
+    """Write the model into an empty directory.  `trained`: file of the trained weights; see `trained_network`.
+
+    Raises InvalidModel for a network that cannot be exported, and like `examples_of` and `write_model`.
+    """
+    progress("reading the data", 0.0)
+    classes, splits = examples_of(spec)
+    train = splits["train"]
+    convert = converter(spec)
+    inputs = convert(train.inputs(0))
+    share = TRAINING_SHARE if spec.is_trained_here else 0.0
+    with one_thread():
+        if spec.is_trained_here:
+            networks = make_forms(spec, len(classes), train, trained, lambda phase, done: progress(phase, share * done))
+        else:
+            networks = {DENSE: untrained_network(spec, len(classes), inputs)}
+        progress("exporting", share)
+        forms = {name: export_network(spec, network, inputs) for name, network in networks.items()}
+        for name, form in forms.items():
+            if spec.num_exits and len(form.model.graph.output) == 1:  # torch.fx could not trace the network
+                forms[name] = form._replace(model=add_graph_exits(form.model, train, spec.num_exits, len(classes)))
+        original = Original(forms, in_pytorch(networks[DENSE]), convert)
+        write_model(spec, original, classes, splits, directory, lambda phase, done: progress(phase, share + (1 - share) * done))
+
+
+def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors) -> Exported:
+    """The graph of a network, with its size.  Raises InvalidModel like `export_graph`."""
+    network.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]  # else a flatten is exported as a gather
+    tensors = [torch.tensor(each) for each in inputs]
+    flops = count_flops(network, [tensor.clone() for tensor in tensors])  # a network may change its inputs
+    model = export_graph(network, tensors, tuple(spec.inputs), keeps_names=not spec.is_untouched)
+    return Exported(model, count_parameters(network), flops)
+
+
+def check_buildable(spec: ModelSpec) -> None:
+    """Raise the errors that `build` would raise only after a training, and InvalidModel if the factory's code has changed.
+
+    The steps after the training are run on the untrained network and a few examples.
+    """
+    if spec.factory is not None and spec.code_sha256 is not None:
+        find_factory(spec.factory)
+        if hash_factory(spec.factory) != spec.code_sha256:
+            raise InvalidModel(
+                f"the code of {spec.factory} has changed since {spec.name!r} was built; build or add it again with `drlctl models`"
+            )
+    if not spec.is_trained_here:
+        return
+    classes, splits = examples_of(spec, NUM_TRIAL_IMAGES)
+    inputs = splits["train"].inputs(0)
+    with one_thread():
+        network = untrained_network(spec, len(classes), inputs)
+        model = export_network(spec, network, inputs).model
+        check_forms(spec, network, torch.from_numpy(inputs[0]))
+    if spec.num_exits and len(model.graph.output) == 1:
+        choose_features(model, inputs, spec.num_exits)
+    graph = stage_as_specified(spec, model, inputs)
+    for kind in sorted({parse_variant(name).graph for name in spec.variants}):
+        staged = VARIANTS[kind](graph, calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
+        for segment in staged.segments():
+            staged.extract(*segment)

@@ -1,0 +1,106 @@
+"""What works after a plain `pip install`, without the extra `train` and with an empty cache."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from drlctl.envs.scenario import load_scenario, shipped_scenarios
+from drlctl.runtime.errors import MissingExtra
+from tests.drlctl.processes import ENVIRONMENT, run_cli
+from tests.drlctl.system.test_up import up
+from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
+
+SITE = """
+import sys
+
+class Missing:
+    def find_spec(self, name, path, target=None):
+        if name in ("torch", "torch_pruning", "stable_baselines3", "sklearn", "onnxscript", "sympy"):
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+
+sys.meta_path.insert(0, Missing())
+"""
+"""Python runs a module `sitecustomize` at its start, so this also holds for the nodes."""
+LIMIT_S = 200.0
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(autouse=True)
+def _plain_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "sitecustomize.py").write_text(SITE)
+    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), str(Path(__file__).parents[2])]))
+    monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setitem(ENVIRONMENT, "DRLCTL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.delitem(ENVIRONMENT, "DRLCTL_DATA", raising=False)
+    monkeypatch.chdir(tmp_path)
+
+
+def output(*arguments: str) -> str:
+    done = run_cli(*arguments, timeout_s=LIMIT_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.live
+def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
+    body = f"first = Conv(image, same)  x = Conv(first, same)  {COLOURS}  y = MatMul(rgb, order)"
+    file = write(tmp_path, f"(float[1,3,16,16] image) => (float[1,3] y) {{ {body} }}", same=EYE[:, :, None, None], order=EYE[::-1])
+    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
+    added = json.loads(output("models", "add", str(file), "--data", pictures, "--json"))
+    assert list(added["variants"]) == ["fp32", "int8"]
+    assert added["variants"]["fp32"]["accuracy"] == [1.0]
+    assert "variant int8" in output("models", "show", "net")
+    assert added["version"] in output("models", "list", "--wide")
+    state = tmp_path / "running.json"
+    with up(Path("calm"), state, "--model", "net"):
+        answer = json.loads(output("infer", f"{pictures}/red/0.png", "--state", str(state), "--deadline", "30", "--json"))
+    assert answer["answer"] == "red"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("add", "mine:network", "--input", "1x3"),
+        ("build", "digits-cnn"),
+        ("build", "resnet", "--data", "digits"),
+        ("split", "resnet"),
+    ],
+    ids=" ".join,
+)
+def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -> None:
+    done = run_cli("models", *arguments)
+    assert done.returncode == MissingExtra.exit_code
+    assert done.stderr.startswith("error: ")
+    assert "needs the extra train" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_every_shipped_scenario_is_simulated_without_its_model(tmp_path: Path) -> None:
+    """A scenario with a training job is left out, because only a live run can measure that."""
+    names = [name for name in shipped_scenarios() if load_scenario(name).job is None]
+    code = """
+import sys
+import gymnasium
+import drlctl
+from drlctl.envs.scenario import load_scenario
+from drlctl.system.profiles import find_pair
+
+for name in sys.argv[1:]:
+    assert find_pair(load_scenario(name)) is not None  # as `train` and `evaluate` find the profile
+    env = gymnasium.make("drlctl/OffloadSim-v0", scenario=name)
+    env.reset(seed=0)
+    env.step(env.action_space.sample())
+"""
+    done = subprocess.run([sys.executable, "-c", code, *names], env=ENVIRONMENT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    for scenario in ("congested", "grocery"):
+        assert "greedy" in output("evaluate", scenario, "--simulated", "--episodes", "2", "--policy", "greedy", "--reference", "greedy")
+    assert not (tmp_path / "cache" / "models").exists()
