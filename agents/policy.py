@@ -21,6 +21,9 @@ class Policy(Protocol):
 
     Decisions come from the cost model that the policy was made with.  They use no tier that the observation marks as unreachable,
     unless the policy is static.  After `reset(seed)` they depend only on the seed and the observations.
+
+    A class of your own needs only `decide`.  drlctl calls it with two CostModels: that of all valid decisions, and that of the
+    catalogue, at most 64 of them, among which learned policies choose.
     """
 
     @property

@@ -4,7 +4,8 @@ Importing it registers the Gymnasium environments `drlctl/OffloadSim-v0` and `dr
 
     import drlctl, gymnasium
     env = gymnasium.make("drlctl/OffloadSim-v0", scenario="congested")
-    many = drlctl.make_sb3_vec("congested", num_envs=64)    # for stable-baselines3
+
+The names in `__all__` are the public API (docs/reference/python.md).  All modules below this one may change with any version.
 
 Nodes, the daemon and the command line import this package too, but not Gymnasium, because that takes 0.2 s.  If Gymnasium is not imported
 yet, the environments are therefore registered when it is.
@@ -22,11 +23,42 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from drlctl.agents.policy import NoDecision, Policy
     from drlctl.agents.wrappers.vecenv import make_sb3_vec
+    from drlctl.api import evaluate, fit, load_policy, load_summary, simulate, train
+    from drlctl.envs.cost.model import CostModel
+    from drlctl.envs.cost.predictor import Predictor
+    from drlctl.envs.features.encoder import Encoder
+    from drlctl.envs.make import make_live_devices
+    from drlctl.envs.scenario import Scenario, load_scenario
+    from drlctl.runtime.errors import DrlctlError
+    from drlctl.runtime.messages import Decision, Observation, Outcome
+    from drlctl.system.client import Answer, Client
 
 __version__ = "0.2.0.dev0"
 
-__all__ = ["__version__", "make_sb3_vec"]
+__all__ = [
+    "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
+    "make_sb3_vec", "make_live_devices",
+    "Client", "Answer",
+    "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
+    "DrlctlError",
+]  # fmt: skip
+
+_MODULES = {
+    "drlctl.agents.policy": ("NoDecision", "Policy"),
+    "drlctl.agents.wrappers.vecenv": ("make_sb3_vec",),
+    "drlctl.api": ("evaluate", "fit", "load_policy", "load_summary", "simulate", "train"),
+    "drlctl.envs.cost.model": ("CostModel",),
+    "drlctl.envs.cost.predictor": ("Predictor",),
+    "drlctl.envs.features.encoder": ("Encoder",),
+    "drlctl.envs.make": ("make_live_devices",),
+    "drlctl.envs.scenario": ("Scenario", "load_scenario"),
+    "drlctl.runtime.errors": ("DrlctlError",),
+    "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
+    "drlctl.system.client": ("Answer", "Client"),
+}
+"""The public names by the module that defines them."""
 
 if os.path.isfile(os.path.join(__path__[0], "runtime")):  # in a zip archive, and in most clones on Windows, the links are text files
     __path__.append(os.path.dirname(__path__[0]))
@@ -36,12 +68,15 @@ os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 
 def __getattr__(name: str) -> Any:
-    """Import `make_sb3_vec` when it is first used, because stable-baselines3 takes seconds."""
-    if name != "make_sb3_vec":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from drlctl.agents.wrappers.vecenv import make_sb3_vec
+    """Import a public name when it is first used, so that nodes and clients start quickly."""
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(importlib.import_module(module), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
-    return make_sb3_vec
+
+def __dir__() -> list[str]:
+    return [*__all__, "__version__"]
 
 
 class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):

@@ -1,21 +1,18 @@
-"""Send test inputs to the running system of `drlctl up`, and print the answers."""
+"""Send a picture to the running system of `drlctl up`, and print the answers with their decisions."""
 
 import argparse
 from pathlib import Path
 
-from drlctl.runtime.artifacts.examples import load_examples
-from drlctl.system.client import Client
-from drlctl.system.state import find_running, state_path
+import drlctl
 
 parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("picture", type=Path, nargs="?", default=Path(__file__).with_name("seven.png"))
 parser.add_argument("--state", type=Path, help="file in which `drlctl up` publishes its addresses, if you changed it")
 arguments = parser.parse_args()
 
-running = find_running(state_path(arguments.state))
-examples = load_examples(Path(running.model_dirs[0]), "test")
-with Client(state=arguments.state) as client:
-    for index in range(5):
-        answer = client.infer(dict(zip(client.manifest.input_names, examples.inputs(index), strict=True)))
+with drlctl.Client(state=arguments.state) as client:
+    for _ in range(5):
+        answer = client.infer(arguments.picture)
         outcome = answer.outcome
         decision = outcome.decision.label() if outcome.decision else "none"
-        print(f"label {examples.labels[index]}  answer {answer.answer}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")
+        print(f"answer {answer.answer}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")

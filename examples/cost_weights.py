@@ -4,24 +4,15 @@ A higher weight also lowers the latency here, because greedy then leaves the net
 take less time than the full network on the device.  The price is accuracy.
 """
 
-import msgspec
 import numpy as np
 
-from drlctl.agents.heuristics import HEURISTICS
-from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.make import resolve
-from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.running.rollout import run_episode
+import drlctl
 
-scenario, profile = resolve("cellular", None)
 print("energy weight  energy mJ  latency ms  accuracy")
 for weight in (0.2, 5.0):
-    objective = msgspec.structs.replace(scenario.objective, energy_per_joule=weight)
-    changed = msgspec.structs.replace(scenario, objective=objective)
-    greedy = HEURISTICS["greedy"](build_cost_model(profile, changed), catalogued(changed, profile))
-    outcomes = run_episode(EventSystem(changed, profile, split="test"), greedy, seed=1).outcomes
-    energy_mj = 1e3 * np.mean([outcome.energy_joules for outcome in outcomes])
-    latency_ms = 1e3 * np.mean([outcome.latency_s for outcome in outcomes])
-    accuracy = np.mean([outcome.correct is True for outcome in outcomes])
+    scenario = drlctl.load_scenario("cellular", settings=[f"objective.energy_per_joule={weight}"])
+    requests = drlctl.simulate(scenario, "greedy", seed=1)
+    energy_mj = 1e3 * np.mean([request.energy_joules for request in requests])
+    latency_ms = 1e3 * np.mean([request.latency_s for request in requests])
+    accuracy = np.mean([request.correct is True for request in requests])
     print(f"{weight:13}  {energy_mj:9.1f}  {latency_ms:10.1f}  {accuracy:8.1%}")

@@ -4,15 +4,14 @@ import gymnasium
 import numpy as np
 
 import drlctl  # noqa: F401  # registers the environments
-from drlctl.envs.features.encoder import PRIOR_INDEX
 
 env = gymnasium.make("drlctl/OffloadSim-v0", scenario="congested")
 observation, info = env.reset(seed=1)
 rewards: list[float] = []
 ended = False
 while not ended:
-    # One row for each candidate decision; this column is its queue price above that of the best one.
-    cost = np.where(observation["mask"], observation["candidates"][:, PRIOR_INDEX], np.inf)
+    # One row for each candidate decision; column 0 is its queue price above that of the best one.
+    cost = np.where(observation["mask"], observation["candidates"][:, 0], np.inf)
     observation, reward, terminated, truncated, info = env.step(int(cost.argmin()))
     rewards.append(float(reward))
     ended = terminated or truncated

@@ -4,24 +4,21 @@ As a script, it runs one simulated episode.
 """
 
 import argparse
+from functools import partial
 from pathlib import Path
 
+import gymnasium
 import numpy as np
 import torch
 from stable_baselines3 import PPO
 
-from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import Encoder
-from drlctl.envs.make import resolve
-from drlctl.envs.objective import cost
-from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.running.rollout import run_episode
-from drlctl.runtime.messages import Decision, Observation
+import drlctl
+from drlctl import CostModel, Decision, Encoder, Observation
 
 AGENT = Path("runs/own-agent.zip")
 """The file that examples/train_sb3.py writes."""
-SCENARIO, PROFILE = "congested", None
+SCENARIO = "congested"
+PROFILE = None
 """The arguments of the environment in which the agent was trained.  They determine the decision of each action."""
 
 
@@ -34,7 +31,8 @@ class OwnAgent:
         """`decisions`: all valid decisions of the evaluation; `catalogue` is not used, because the agent has its own."""
         torch.set_num_threads(1)  # the nodes need the other processors
         self.agent = PPO.load(path, device="cpu")
-        self.candidates = decisions.restrict(catalogued(*resolve(SCENARIO, PROFILE)).decisions)
+        trained_in = gymnasium.make("drlctl/OffloadSim-v0", scenario=SCENARIO, profile=PROFILE)
+        self.candidates = decisions.restrict(trained_in.unwrapped.cost_model.decisions)
         self.encoder = Encoder(self.candidates)
 
     def reset(self, seed: int) -> None:
@@ -51,7 +49,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("agent", type=Path, nargs="?", default=AGENT)
     arguments = parser.parse_args()
-    scenario, profile = resolve(SCENARIO, PROFILE)
-    policy = OwnAgent(build_cost_model(profile, scenario), catalogued(scenario, profile), arguments.agent)
-    outcomes = run_episode(EventSystem(scenario, profile, split="test"), policy, seed=1).outcomes
-    print(f"{len(outcomes)} requests, mean cost {np.mean([cost(scenario.objective, outcome) for outcome in outcomes]):.3f}")
+    requests = drlctl.simulate(SCENARIO, partial(OwnAgent, path=arguments.agent), seed=1, profile=PROFILE)
+    print(f"{len(requests)} requests, mean cost {np.mean([request.cost for request in requests]):.3f}")

@@ -2,9 +2,7 @@
 
 import numpy as np
 
-from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.predictor import Predictor
-from drlctl.runtime.messages import Decision, Observation
+from drlctl import CostModel, Decision, Observation, Predictor
 
 
 class Frugal:
@@ -31,32 +29,10 @@ class Frugal:
         return self.decisions[np.where(predicted.allowed, predicted.latency_s, np.inf).argmin()]
 
 
-def compare_with_greedy() -> None:
-    """Print the difference in cost with its interval."""
-    from drlctl.agents.heuristics import HEURISTICS
-    from drlctl.envs.cost.catalogue import catalogued
-    from drlctl.envs.cost.model import build_cost_model
-    from drlctl.envs.make import resolve
-    from drlctl.envs.objective import cost
-    from drlctl.envs.simulation.event_driven.system import EventSystem
-    from drlctl.experiments.results.stats import mean_interval
-    from drlctl.experiments.running.rollout import run_episode
-
-    scenario, profile = resolve("congested", None)
-    cost_models = build_cost_model(profile, scenario), catalogued(scenario, profile)
-    policies = Frugal(*cost_models), HEURISTICS["greedy"](*cost_models)
-    system = EventSystem(scenario, profile, split="test")
-    differences = []
-    for seed in range(5):
-        costs = []
-        for policy in policies:
-            outcomes = sorted(run_episode(system, policy, seed).outcomes, key=lambda outcome: outcome.request_id)
-            costs.append(np.array([cost(scenario.objective, outcome) for outcome in outcomes]))
-            print(f"seed {seed}  {policy.name:<6}  mean cost {costs[-1].mean():.3f}")
-        differences.append(costs[0] - costs[1])
-    difference = mean_interval(differences)
-    print(f"frugal minus greedy: {difference.mean:+.3f} per request, 95 % interval {difference.low:+.3f} to {difference.high:+.3f}")
-
-
 if __name__ == "__main__":
-    compare_with_greedy()
+    import drlctl
+
+    summary = drlctl.evaluate("congested", ["greedy"], own={"frugal": Frugal}, episodes=10)
+    for name, policy in summary.policies.items():
+        print(f"{name:<6}  mean cost {policy.cost_mean:.3f}")
+    print(f"frugal against greedy: {summary.policies['frugal'].difference.phrase}")

@@ -6,12 +6,12 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from drlctl.experiments.studies.policies.summary import load_summary
+import drlctl
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("run", type=Path, help="folder that `drlctl evaluate` or `drlctl demo` wrote")
 arguments = parser.parse_args()
-summary = load_summary(arguments.run / "summary.json")
+summary = drlctl.load_summary(arguments.run)
 
 mpl.rcParams |= {"font.size": 8, "pdf.fonttype": 42}
 figure = Figure(figsize=(3.4, 2.2), layout="constrained")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -24,7 +26,8 @@ def run_example(name: str, *arguments: str) -> str:
     """What the script prints."""
     command = [sys.executable, str(ROOT / "examples" / f"{name}.py"), *arguments]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)
+    with tempfile.TemporaryDirectory() as folder:
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -51,7 +54,7 @@ def test_train_sb3(tmp_path: Path) -> None:
 def test_own_heuristic() -> None:
     """Greedy is clearly cheaper than a rule that minimises energy only.  The how-to page shows the same class."""
     line = run_example("own_heuristic").splitlines()[-1]
-    assert line.startswith("frugal minus greedy: +")
+    assert line.startswith("frugal against greedy: +")
     page = (ROOT / "docs" / "how-to" / "write-a-heuristic.md").read_text(encoding="utf-8")
     code = page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
     assert "class Frugal" in code
@@ -79,7 +82,7 @@ def test_ask_system(tmp_path: Path, digits_model: Path) -> None:
     with published_system(Scenario(name="real"), state, lambda *_: None):
         lines = run_example("ask_system", "--state", str(state)).splitlines()
     assert len(lines) == 5
-    assert all("ms  decision fp32 x2 d7-e7" in line for line in lines)
+    assert all(line.startswith("answer 7") and "ms  decision fp32 x2 d7-e7" in line for line in lines)
 
 
 @pytest.mark.live
@@ -90,9 +93,10 @@ def test_federated(tmp_path: Path) -> None:
 
 
 def test_notebook(tmp_path: Path) -> None:
-    """Every cell of the notebook runs."""
-    pytest.importorskip("ipykernel", reason="ipykernel is not installed: pip install nbclient ipykernel")
-    nbclient = pytest.importorskip("nbclient", reason="nbclient is not installed: pip install nbclient ipykernel")
-    nbformat = pytest.importorskip("nbformat", reason="nbformat comes with nbclient")
-    notebook = nbformat.read(ROOT / "examples" / "exploring.ipynb", as_version=4)
-    nbclient.NotebookClient(notebook, timeout=TIMEOUT_S, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    """Its cells run, one after the other."""
+    cells = json.loads((ROOT / "examples" / "exploring.ipynb").read_text(encoding="utf-8"))["cells"]
+    code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=tmp_path, env={**os.environ, "MPLBACKEND": "Agg"}, capture_output=True, text=True
+    )
+    assert "requests were answered" in done.stdout, done.stderr

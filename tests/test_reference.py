@@ -70,9 +70,9 @@ def test_every_scenario_key_has_a_meaning() -> None:
 
 
 @pytest.mark.parametrize("example", [section.example for section in SECTIONS if section.example])
-def test_examples_run(example: str) -> None:
+def test_examples_run(example: str, tmp_path: Path) -> None:
     """Each runs in a process of its own, as a script of a user would."""
-    subprocess.run([sys.executable, "-c", example], check=True, cwd=DOCS.parent)
+    subprocess.run([sys.executable, "-c", example], check=True, cwd=tmp_path)
 
 
 @pytest.mark.skipif(importlib.util.find_spec("furo") is None, reason="needs Sphinx: `make docs` installs it")

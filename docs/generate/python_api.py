@@ -12,17 +12,13 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+import drlctl
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
-from drlctl.agents.learned.bundle import load_bundle
-from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.policy import Policy
-from drlctl.agents.training.train import train
-from drlctl.agents.wrappers.vecenv import SB3VecEnv, make_sb3_vec
-from drlctl.envs.make import make_live, make_live_devices, make_sim, make_sim_vec
+from drlctl.envs.make import make_live, make_sim, make_sim_vec
 from drlctl.envs.offload import OffloadEnv
-from drlctl.envs.scenario import load_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
-from drlctl.system.client import Answer, Client
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.studies.policies.summary import PolicySummary
 
 
 class Section(NamedTuple):
@@ -35,7 +31,23 @@ class Section(NamedTuple):
     members: tuple[type | Callable[..., Any], ...]
 
 
+INTRODUCTION = """\
+The names that this page writes as `drlctl.NAME` are the public API. The others are types that you receive, or functions that Gymnasium calls.
+The modules below `drlctl` may change with any version."""
+
 SECTIONS = (
+    Section(
+        "Train and compare",
+        "These functions do what the commands do. A scenario is the name of a shipped one, the path of a TOML file, or a `Scenario`.",
+        """\
+import drlctl
+
+scenario = drlctl.load_scenario("congested", settings=["workload.deadline_s=0.3"])
+summary = drlctl.evaluate(scenario, ["greedy", "cloud-only"], episodes=20)
+print(summary.policies["cloud-only"].difference.phrase)
+""",
+        (drlctl.train, drlctl.evaluate, drlctl.simulate, drlctl.fit, drlctl.load_scenario, drlctl.load_policy, drlctl.load_summary),
+    ),
     Section(
         "Environments",
         "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v0` is a simulator. `drlctl/OffloadLive-v0` starts the"
@@ -55,7 +67,7 @@ while not (ended or truncated):
 env.close()
 print(f"cost of the episode: {cost:.1f}")
 """,
-        (make_sim, make_live, make_live_devices, make_sim_vec, OffloadEnv, OffloadVectorEnv),
+        (make_sim, make_live, drlctl.make_live_devices, make_sim_vec, OffloadEnv, OffloadVectorEnv),
     ),
     Section(
         "Requests",
@@ -63,19 +75,19 @@ print(f"cost of the episode: {cost:.1f}")
 `Client` sends pictures or arrays to a running system, for example that of `drlctl up`:
 
 ```python
-from drlctl.system.client import Client
+import drlctl
 
-with Client() as client:
+with drlctl.Client() as client:
     print(client.infer("photo.jpg").answer)
 ```
 
 [examples/ask_system.py](../../examples/ask_system.py) is a complete script.""",
         "",
-        (Client, Client.infer, Answer),
+        (drlctl.Client, drlctl.Client.infer, drlctl.Answer),
     ),
     Section(
-        "Training",
-        "`make_sb3_vec` is the fast simulator for the algorithms of Stable-Baselines3. `train` is the function behind `drlctl train`.",
+        "Stable-Baselines3",
+        "`make_sb3_vec` is the fast simulator for the algorithms of Stable-Baselines3.",
         """\
 import drlctl
 from stable_baselines3 import PPO
@@ -84,53 +96,41 @@ env = drlctl.make_sb3_vec("congested", num_envs=8)
 agent = PPO("MultiInputPolicy", env, n_steps=32, batch_size=64, n_epochs=1)
 agent.learn(total_timesteps=256)
 """,
-        (make_sb3_vec, SB3VecEnv, train),
+        (drlctl.make_sb3_vec,),
     ),
     Section(
         "Policies",
-        "A policy is any object with the members of `Policy`. `drlctl evaluate --policy module:Class` runs your own. The"
-        " factory receives two cost models: that of all valid decisions, and"
-        " that of the catalogue, the smaller selection from which the learned policy chooses.",
+        "A policy is any object with `decide`. `drlctl evaluate --policy module:Class` runs your own, and so do these functions.",
         """\
-from drlctl.agents.policy import Policy
-from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.messages import Decision, Observation
+import drlctl
 
 
-class FirstDecision:
-    \"\"\"Decide the same for every request.\"\"\"
+class First:
+    def __init__(self, decisions: drlctl.CostModel, catalogue: drlctl.CostModel) -> None:
+        self.decision = catalogue.decisions[0]
 
-    name = "first"
-
-    def __init__(self, cost_model: CostModel) -> None:
-        self._decision = cost_model.decisions[0]
-
-    def reset(self, seed: int) -> None:
-        \"\"\"Do nothing: the policy has no state.\"\"\"
-
-    def decide(self, observation: Observation) -> Decision:
-        \"\"\"The first decision of the catalogue.\"\"\"
-        return self._decision
+    def decide(self, observation: drlctl.Observation) -> drlctl.Decision:
+        return self.decision
 
 
-def first_decision(decisions: CostModel, catalogue: CostModel) -> Policy:
-    \"\"\"Make the policy.\"\"\"
-    return FirstDecision(catalogue)
+print(drlctl.simulate("calm", First)[0].latency_s)
 """,
-        (Policy,),
+        (drlctl.Policy, drlctl.Observation, drlctl.Decision, drlctl.NoDecision, drlctl.CostModel, drlctl.Predictor, drlctl.Encoder),
     ),
     Section(
-        "Bundles and scenarios",
-        "`drlctl train` writes the learned policy as a bundle. `BundlePolicy(load_bundle(path))` is a `Policy`, and needs no torch.",
+        "Results and errors",
+        "A `Record` is a request of an evaluation, and an `Outcome` is what the device reports of a request. `policies` of a summary maps"
+        " names to `PolicySummary`, which also has [the metrics](metrics.md) as fields. `drlctl.Scenario` has the keys of"
+        " [scenario files](scenario.md) as fields.",
         "",
-        (load_bundle, BundlePolicy, load_scenario),
+        (PolicySummary, Record, drlctl.Outcome, drlctl.DrlctlError),
     ),
 )
 
 
 def python_page() -> str:
     """docs/reference/python.md."""
-    parts = []
+    parts = [INTRODUCTION]
     for section in SECTIONS:
         parts += [f"## {section.title}", section.text]
         parts += [f"```python\n{section.example}```"] if section.example else []
@@ -141,12 +141,11 @@ def python_page() -> str:
 
 def _describe(member: type | Callable[..., Any]) -> Iterator[str]:
     name = member.__qualname__
+    name = f"drlctl.{name}" if name.partition(".")[0] in drlctl.__all__ else name
     yield f"### `{name}`"
-    code = f"from {member.__module__} import {name.partition('.')[0]}"
     called = vars(member).get("__init__") if isinstance(member, type) else member
     if isinstance(called, FunctionType) and inspect.signature(called).parameters and not getattr(member, "_is_protocol", False):
-        code += f"\n\n{_signature(called, name)}"
-    yield f"```python\n{code}\n```"
+        yield f"```python\n{_signature(called, name)}\n```"
     yield inspect.cleandoc(member.__doc__ or "")
     if isinstance(member, type):
         inherited = {name for base in member.__mro__[1:] for name in vars(base)}

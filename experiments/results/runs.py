@@ -117,7 +117,7 @@ def create_run(
     folder = _claim(root, name, f"{_safe(subject)}-{now:%Y%m%d-%H%M%S}")
     info = RunInfo(
         name=folder.path.name,
-        command=shlex.join(command or ["drlctl", *sys.argv[1:]]),
+        command=shlex.join(command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]),
         seed=seeds[0],
         seeds=tuple(seeds),
         created_at=now.isoformat(timespec="seconds"),

@@ -75,7 +75,7 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
     Raises InvalidInput if one of the user's cannot be imported.
     """
     own = {name: _factory(name) for name in sorted({name.partition(", ")[0] for name in names if ":" in name})}
-    return {name: partial(_checked, name, own.get(name)) for name in (*installed_policies(), *own)}
+    return {name: partial(checked, name, own.get(name)) for name in (*installed_policies(), *own)}
 
 
 def served_policy(name: str) -> Callable[[CostModel], Policy]:
@@ -104,8 +104,8 @@ def _factory(name: str) -> Callable[..., Any]:
     raise InvalidInput(f"{unknown_name('policy', name, known)}; or name your own as module:Class or FILE.py:Class")
 
 
-def _checked(name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> Policy:
-    """A package is imported only now, when its policy is needed."""
+def checked(name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> Policy:
+    """The policy of a factory, with its decisions checked.  Without one, the package of this name is imported now."""
     return CheckedPolicy(name, _make(name, factory or _factory(name), decisions, catalogue), decisions)
 
 

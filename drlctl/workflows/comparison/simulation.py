@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 
 import msgspec
 
+from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
@@ -27,6 +29,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, silent
 from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
+from drlctl.workflows.comparison.own_policies import checked
 from drlctl.workflows.comparison.policies import (
     LEARNED,
     default_simulated_names,
@@ -51,6 +54,8 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     bundles: dict[str, Bundle] = {}
     """Path -> bundle."""
     names: tuple[str, ...]
+    own: dict[str, HeuristicFactory] = {}
+    """Those of the names that are classes of the caller."""
     seeds: range
     event_driven: bool = False
     """Whether that simulator runs them, also if the vectorised one could."""
@@ -71,6 +76,7 @@ def evaluate_simulated(
     *,
     bundles: Sequence[Path] = (),
     names: Sequence[str] = (),
+    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
     reference: str | None = None,
     num_episodes: int,
     root: Path,
@@ -78,7 +84,7 @@ def evaluate_simulated(
     ray: str = "",
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `default_simulated_names`) and the bundles, and write the summary into a new run folder.
+    """Compare the policies `names` (default: `default_simulated_names`), `own` ones and the bundles, in a new run folder.
 
     Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
     default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.
@@ -86,15 +92,16 @@ def evaluate_simulated(
     scenario that has no bound, and what `create_run` raises.
     """
     evaluated = for_evaluation(scenario)
-    names = names or default_simulated_names(evaluated)
+    names = (*(names or default_simulated_names(evaluated)), *own)
     whole = SimulatedPart(
         scenario=evaluated,
         profile=profile,
         bundles={str(path): load_bundle(path) for path in bundles},
-        names=(*names, CLAIRVOYANT) if reference == CLAIRVOYANT else tuple(names),
+        names=(*names, CLAIRVOYANT) if reference == CLAIRVOYANT else names,
+        own=dict(own),
         seeds=range(FIRST_SEED, FIRST_SEED + num_episodes),
     )
-    _check_bundles(whole)
+    check_bundles(whole)
     _heuristics(whole)  # refuses unknown names before there is a folder
     against = reference_policy(
         [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_of_bundles(whole)], reference, REFERENCES
@@ -132,7 +139,7 @@ def simulate_part(part: SimulatedPart, progress: Progress = silent) -> Simulated
     """Make the policies of a part, and simulate them."""
     progress("preparing the policies", 0.0)
     decisions = build_cost_model(part.profile, part.scenario)
-    policies = _policies(part, decisions)
+    policies = policies_of(part, decisions)
     fallback = QueuePrice(decisions)
     return simulate(part.scenario, part.profile, policies, part.seeds, fallback, event_driven=part.event_driven, progress=progress)
 
@@ -146,7 +153,7 @@ def _divided(whole: SimulatedPart) -> list[SimulatedPart]:
     return [msgspec.structs.replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
 
 
-def _check_bundles(whole: SimulatedPart) -> None:
+def check_bundles(whole: SimulatedPart) -> None:
     """Raise InvalidBundle for a bundle that cannot decide here, and report one that was trained for another scenario."""
     decisions = build_cost_model(whole.profile, whole.scenario)
     for path, bundle in whole.bundles.items():
@@ -158,7 +165,7 @@ def _check_bundles(whole: SimulatedPart) -> None:
 
 def _heuristics(part: SimulatedPart) -> set[str]:
     """The heuristics that the names need.  Raises InvalidInput for an unknown name."""
-    return heuristics_in(part.names, part.scenario, [CLAIRVOYANT, LEARNED] if part.bundles else [CLAIRVOYANT])
+    return heuristics_in(part.names, part.scenario, [CLAIRVOYANT, *part.own, *([LEARNED] if part.bundles else [])])
 
 
 def _of_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
@@ -168,11 +175,12 @@ def _of_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
     return {name.replace(LEARNED, label, 1): (name, trainings) for label, trainings in groups.items() for name in names}
 
 
-def _policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
+def policies_of(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
     catalogue = candidates(decisions, list(part.bundles.values()))
     made = make_policies(_heuristics(part), scenario, part.profile, decisions, catalogue)
+    made |= {name: checked(name, factory, decisions, catalogue) for name, factory in part.own.items()}
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
     names = [name for name in part.names if name.partition(", ")[0] in made]

@@ -1,0 +1,135 @@
+"""The functions of the public API that do what the commands do.  `drlctl` exports them.
+
+Each takes a scenario as `gymnasium.make` does: the name of a shipped one, the path of a TOML file, or a Scenario.  `profile` is the path
+of a profile; by default the one that the scenario names, or else the shipped one of its model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drlctl.agents.heuristics import HeuristicFactory
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.policy import Policy
+from drlctl.agents.training.configs import Algorithm
+from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.make import AnyProfile, AnyScenario, resolve
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.results.runs import open_run
+from drlctl.experiments.running.make_records import Annotator, RecordSources
+from drlctl.experiments.running.rollout import run_episode
+from drlctl.experiments.studies.fit.run import FitRun
+from drlctl.experiments.studies.policies.comparison import summarise_run
+from drlctl.experiments.studies.policies.simulated import SPLIT
+from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.runtime.extras import require
+from drlctl.runtime.progress import silent
+from drlctl.workflows.comparison.policies import LEARNED
+from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, policies_of
+from drlctl.workflows.jobs import fitting
+
+if TYPE_CHECKING:
+    from drlctl.agents.training.train import TrainResult
+
+
+def train(
+    scenario: AnyScenario = "congested",
+    *,
+    profile: AnyProfile = None,
+    algo: Algorithm = "ppo",
+    timesteps: int | None = None,
+    seed: int = 0,
+    out: str | Path = "runs/train",
+) -> TrainResult:
+    """Train an offloading policy in the simulator with "ppo" or "dqn", as `drlctl train` does.  Needs the extra `train`.
+
+    `timesteps`: number of decisions, by default the scenario's.  The result replaces an earlier one in the folder `out`.
+    The result has the policy's `bundle_path`, its saving against the tuned queue price as `gain_fraction`, and the learning `curve`.
+    Raises InvalidConfig for the scenario, InvalidProfile for a profile that does not fit it, and MissingExtra.
+    """
+    require("train")
+    from drlctl.agents.training import train as training  # it imports torch
+
+    chosen, measured = resolve(scenario, profile)
+    return training.train(with_queue_factors(chosen, measured), measured, algo=algo, timesteps=timesteps, seed=seed, out_dir=Path(out))
+
+
+def evaluate(
+    scenario: AnyScenario = "congested",
+    policies: Sequence[str] = (),
+    *,
+    own: Mapping[str, HeuristicFactory] | None = None,
+    bundle: str | Path | None = None,
+    reference: str | None = None,
+    episodes: int = 200,
+    profile: AnyProfile = None,
+    out: str | Path = "runs",
+) -> Summary:
+    """Compare policies on the same simulated episodes, as `drlctl evaluate --simulated` does.
+
+    `policies`: names of heuristics, by default all fast ones.  `own`: name -> a class of your own, as `Policy` describes it.
+    `bundle`: the folder of a trained policy, which takes part as `learned`.
+    `reference`: the policy with which the others are compared; by default the tuned queue price, else greedy, else the first.
+    The run gets a folder in `out`, for `drlctl report`.  Raises InvalidInput for an unknown name, InvalidBundle, and what `train` raises.
+    """
+    _, summary = evaluate_simulated(
+        *resolve(scenario, profile),
+        names=policies,
+        own=own or {},
+        bundles=[] if bundle is None else [Path(bundle)],
+        reference=reference,
+        num_episodes=episodes,
+        root=Path(out),
+        progress=silent,
+    )
+    return summary
+
+
+def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, seed: int = 0, profile: AnyProfile = None) -> list[Record]:
+    """Run one episode in the event-driven simulator, and return a record of each request in the order of their arrival.
+
+    `policy`: the name of a heuristic, the Path of a bundle, or a class of your own.  The same seed gives all policies the same requests.
+    Raises as `evaluate`.
+    """
+    chosen, measured = resolve(scenario, profile)
+    name = policy if isinstance(policy, str) else LEARNED if isinstance(policy, Path) else "own"
+    part = SimulatedPart(
+        scenario=chosen,
+        profile=measured,
+        names=(name,),
+        bundles={str(policy): load_bundle(policy)} if isinstance(policy, Path) else {},
+        own={name: policy} if callable(policy) else {},
+        seeds=range(seed, seed + 1),
+    )
+    check_bundles(part)
+    decisions = build_cost_model(measured, chosen)
+    (made,) = policies_of(part, decisions)[name]
+    episode = run_episode(EventSystem(chosen, measured, split=SPLIT), made, seed, fallback=QueuePrice(decisions))
+    records = Annotator("", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends)).records(episode)
+    return sorted(records, key=lambda record: record.request_id)
+
+
+def fit(scenario: AnyScenario = "calm", *, out: str | Path = "runs") -> FitRun:
+    """Run the training job of the scenario's `[fit]` on nodes of this host, as `drlctl fit` does.  Needs the extra `train`.
+
+    The run gets a folder in `out`.  Raises InvalidConfig for the job, InvalidDataset for its data, SystemFailure if a node fails.
+    """
+    chosen = scenario if isinstance(scenario, Scenario) else load_scenario(scenario)
+    return fitting.fit(chosen, [chosen.fit], root=Path(out), run_name=None, progress=silent)
+
+
+def load_policy(bundle: str | Path) -> Policy:
+    """The trained policy in a bundle's folder.  It needs no torch.  Raises InvalidBundle."""
+    return BundlePolicy(load_bundle(Path(bundle)))
+
+
+def load_summary(run: str | Path) -> Summary:
+    """The summary of a run of `drlctl evaluate` or `drlctl demo`, from its folder.  Raises InvalidInput."""
+    return summarise_run(open_run(Path(run)))
