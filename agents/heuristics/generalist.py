@@ -1,7 +1,7 @@
 """The generalist: a learned policy that decides where nobody has trained one.
 
-It was trained in random worlds (agents/training/worlds.py) by `python -m drlctl.agents.training.generalist`, and its weights are installed with
-drlctl.
+It was trained in random worlds (agents/training/worlds.py) by `python -m drlctl.agents.training.generalist`, and its weights are installed
+with drlctl.
 """
 
 from __future__ import annotations

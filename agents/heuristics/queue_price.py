@@ -6,8 +6,8 @@ To greedy's predicted cost it adds, for the device, the uplink and the edge,
 
 where `queue` is the work that waits there and `own` the work that the request adds, both in seconds.  That is how much longer later
 requests wait if all of them go there.  Fewer of them do, which is a reason for a smaller factor.  But where other work keeps the queue
-long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario, which
-`queue-price-tuned` uses.
+long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
+which `queue-price-tuned` uses.
 
 Source: the increase of a queue's value function by one more job, as in Hyytia, Penttinen, Aalto, "Size- and state-aware dispatching
 problem with queue-specific job sizes", European Journal of Operational Research 2012.

@@ -96,7 +96,8 @@ def train(
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first half of the steps
-    trains the policy for requests at this tau.  The second half trains the policy for tau by PPO (agents/wrappers/tau_env.py), starting from it.
+    trains the policy for requests at this tau.  The second half trains the policy for tau by PPO (agents/wrappers/tau_env.py), starting
+    from it.
 
     Raises InvalidConfig when there is a training job and `num_envs` is not a multiple of GROUP_SIZE, InvalidProfile when the profile
     does not match the scenario, InvalidInput when a run is resumed with other arguments, InvalidBundle when it is for another catalogue

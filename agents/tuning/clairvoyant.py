@@ -47,8 +47,8 @@ def clairvoyant_actions(
     """Its choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
 
     It does not know which answers will be wrong, only how likely that is.
-    `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the event-driven
-    simulator models, or with a training job.
+    `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
+    event-driven simulator models, or with a training job.
     """
     if reasons := (*event_driven_features(scenario), *(["a training job"] if scenario.job is not None else [])):
         raise InvalidConfig(f"the clairvoyant bound needs a scenario for the vectorised simulator, but {scenario.name} has {reasons[0]}")

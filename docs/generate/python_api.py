@@ -32,7 +32,8 @@ class Section(NamedTuple):
 
 
 INTRODUCTION = """\
-The names that this page writes as `drlctl.NAME` are the public API. The others are types that you receive, or functions that Gymnasium calls.
+The names that this page writes as `drlctl.NAME` are the public API. The others are types that you receive, or functions that Gymnasium
+calls.
 The modules below `drlctl` may change with any version."""
 
 SECTIONS = (

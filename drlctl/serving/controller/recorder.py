@@ -1,8 +1,8 @@
 """The folder that controller and learner share: recorded requests, and the learner's newest policy.
 
-    requests.jsonl        one line for each ended request: its observation, decision and outcome; no inputs and no answers
-    requests.old.jsonl    the lines before; both files together have at most about 2 * MAX_FILE_BYTES
-    candidate/            the bundle that the learner offers
+requests.jsonl        one line for each ended request: its observation, decision and outcome; no inputs and no answers
+requests.old.jsonl    the lines before; both files together have at most about 2 * MAX_FILE_BYTES
+candidate/            the bundle that the learner offers
 """
 
 from __future__ import annotations

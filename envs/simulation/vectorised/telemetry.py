@@ -5,7 +5,8 @@
     uplink    rate of the last acknowledged payload; bytes that are decided but not yet acknowledged
     wan       rate as the edge knew it at the time of its last heartbeat; bytes of unfinished requests
 
-If an idle link's rate is old, a probe measures it, as nodes do (runtime/protocol/peers/connection.py).  The probe's bytes are not simulated.
+If an idle link's rate is old, a probe measures it, as nodes do (runtime/protocol/peers/connection.py).  The probe's bytes are not
+simulated.
 """
 
 from __future__ import annotations

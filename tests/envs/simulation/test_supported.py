@@ -44,9 +44,7 @@ NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"techniques": Techniques(codecs=("identity", "int8"))}, "techniques.codecs"),
 )
 
-NOT_TRAINED_ON: tuple[tuple[dict[str, Any], str], ...] = (
-    ({"techniques": Techniques(early_exit=True)}, "techniques.early_exit"),
-)
+NOT_TRAINED_ON: tuple[tuple[dict[str, Any], str], ...] = (({"techniques": Techniques(early_exit=True)}, "techniques.early_exit"),)
 
 KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(device=TierConfig(filter=FilterConfig()))},  # frames of no stream

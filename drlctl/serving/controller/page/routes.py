@@ -1,8 +1,8 @@
 """The addresses of the live page.
 
-    /, /page.css, /page.js    the page
-    /events                   server-sent events: a Snapshot each second
-    /request?number=N         the Explanation of one request
+/, /page.css, /page.js    the page
+/events                   server-sent events: a Snapshot each second
+/request?number=N         the Explanation of one request
 """
 
 from __future__ import annotations

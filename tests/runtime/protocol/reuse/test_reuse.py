@@ -44,7 +44,6 @@ from tests.runtime.reuse_helpers import (
     compute_on_device,
     looked,
     outcome_of,
-    payload_fingerprint,
     picture,
     result_of,
     settle,
