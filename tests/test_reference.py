@@ -18,7 +18,7 @@ from docs.generate.python_api import SECTIONS
 from docs.generate.replay_files import replays_page
 from docs.generate.scenario import keys_of, scenario_tables
 from drlctl.serving.controller.metrics import Metrics
-from drlctl.serving.node_metrics import NODE_METRICS, NodeMetrics
+from drlctl.serving.node_metrics import NODE_METRICS, NodeHealth
 from tests.runtime.protocol_helpers import make_device
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,8 @@ def test_the_grafana_board_asks_for_metrics_that_exist() -> None:
     """Every query names metrics of a node or the controller, with labels that they have."""
     board = BOARD.read_text(encoding="utf-8")
     assert board == grafana_board(), "run `python -m docs.generate` and commit docs/reference/"
-    node = NodeMetrics(lambda: make_device().status(0, 1.0))
+    node = NodeHealth()
+    node.update(make_device().status(0, 1.0))
     controller = Metrics(lambda: True)
     controller.bundle("", "", "", "")
     families = [*node.registry.collect(), *controller.registry.collect()]

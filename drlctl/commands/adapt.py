@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument, SetOption, TimestepsOption
 from drlctl.console.completion import complete_bundle
+from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.serving.controller.recorder import Recorded
@@ -44,7 +45,6 @@ def command(
 
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.console.exit_codes import Terminated
-    from drlctl.console.output import note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput
     from drlctl.runtime.extras import require
@@ -85,7 +85,6 @@ def command(
 
 def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
     """Make one update, and print its result."""
-    from drlctl.console.output import ProgressLine, print_line, print_text
     from drlctl.workflows.profiles.refit import mean_rate_per_s
 
     with ProgressLine() as progress:

@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, NameOption, OutOption, SeedOption, SetOption
 from drlctl.console.completion import complete_scenario
+from drlctl.console.output import note, print_json
 
 DEFAULT = "congested"
 
@@ -32,7 +33,6 @@ def command(
     """
     import shlex
 
-    from drlctl.console.output import note, print_json
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report

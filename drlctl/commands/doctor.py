@@ -5,6 +5,7 @@ from __future__ import annotations
 import typer
 
 from drlctl.commands.options import JsonOption
+from drlctl.console.output import print_json, print_table, print_text
 
 
 def command(as_json: JsonOption = False) -> None:
@@ -13,9 +14,6 @@ def command(as_json: JsonOption = False) -> None:
     Checks packages, processors, memory, the loopback interface, the cache, models and scenarios.  Exit code 1 if an essential check
     fails.
     """
-    from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.doctor import examine, is_fit
 
     checks = examine()
@@ -23,7 +21,7 @@ def command(as_json: JsonOption = False) -> None:
         print_json({"fit": is_fit(checks), "checks": checks})
     else:
         rows = tuple((check.name, check.verdict, check.detail) for check in checks)
-        print_grid(Grid(header=("check", "verdict", "detail"), rows=rows, prose="detail"))
+        print_table(("check", "verdict", "detail"), rows, prose="detail")
         for check in checks:
             if check.fix:
                 print_text(f"{check.verdict}: {check.name}: {check.fix}")

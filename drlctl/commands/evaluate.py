@@ -20,6 +20,7 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
+from drlctl.console.output import ProgressLine, note, show
 
 
 def command(
@@ -93,7 +94,6 @@ def command(
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
-    from drlctl.console.output import ProgressLine, note, show
     from drlctl.envs.scenario import load_scenario
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
     from drlctl.experiments.output.report import Report, Section
@@ -110,8 +110,7 @@ def command(
     model = model or bundled_model(bundles[0] if bundles else None)
     names = policy or []
     if not simulated:
-        for line in left_out_notice(not_modelled(chosen[0])):
-            note(line)
+        note(*left_out_notice(not_modelled(chosen[0])))
         pair = (remote_pair if address else ensure_pair)(chosen[0], model, profile)
         nodes = find_nodes(address, pair.scenario, insecure=insecure, profile=pair.profile) if address else None
         with ProgressLine() as progress:

@@ -21,6 +21,7 @@ from drlctl.commands.fit_options import (
 )
 from drlctl.commands.options import JsonOption, NameOption, OutOption, ScenarioArgument, SetOption, StateOption, WideOption
 from drlctl.commands.report import show_run
+from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.studies.fit.run import FitRun
@@ -61,7 +62,7 @@ def command(
     refuse_between(given, settings or ())
     chosen = load_job_scenario(scenario, [*options, *(settings or ())])
     if running:
-        run_and_show(lambda progress, on_unfinished: fitting.run_jobs(chosen.fit, state, progress), wide=wide, as_json=as_json)
+        run_and_show(lambda progress, on_unfinished: fitting.fit_on_running(chosen.fit, state, progress), wide=wide, as_json=as_json)
     elif resume is not None:
         run_and_show(partial(fitting.resume, resume), wide=wide, as_json=as_json)
     else:
@@ -70,7 +71,6 @@ def command(
 
 def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool) -> None:
     """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue."""
-    from drlctl.console.output import ProgressLine, note, show
     from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.fit.report import fit_report
     from drlctl.workflows.jobs.fitting import how_to_go_on

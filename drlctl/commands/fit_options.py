@@ -107,7 +107,7 @@ def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
 def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
     """Raise a usage error for options and settings that have no effect beside another option, for any job."""
     if "resume" in given:
-        refuse_beside("--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "as_json"}))
+        refuse_beside("--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json"}))
     if "running" in given:
         settled = [*_spelt(NOT_WHERE_IT_RUNS.intersection(given)), *keys_below(settings, ("topology", "fit.data.num_clients"))]
         refuse_beside("--running", "the running system has one client, and no run folder is written", settled)

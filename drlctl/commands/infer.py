@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import InsecureOption, JsonOption, StateOption
+from drlctl.console.output import ProgressLine, print_json, print_table, print_text
 
 if TYPE_CHECKING:
     import numpy as np
@@ -68,7 +69,6 @@ def command(
     """
     import msgspec
 
-    from drlctl.console.output import print_json
     from drlctl.system.client import Client
 
     with Client(address, state, insecure) as client:
@@ -102,8 +102,6 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
     import contextlib
 
     import numpy as np
-
-    from drlctl.console.output import ProgressLine, print_json, print_text
 
     latencies_s, number = [], 0
     with contextlib.suppress(KeyboardInterrupt), ProgressLine() as progress:
@@ -141,9 +139,6 @@ def _values(tensor: np.ndarray) -> str:
 
 
 def _show(answer: Answer) -> None:
-    from drlctl.console.output import print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.system.inference import latency_steps
 
     outcome = answer.outcome
@@ -179,4 +174,4 @@ def _show(answer: Answer) -> None:
     rows = tuple((name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s)) for name, seconds in latency_steps(outcome))
     if rows:
         print_text()
-        print_grid(Grid(header=("step", "ms", "share"), rows=rows))
+        print_table(("step", "ms", "share"), rows)

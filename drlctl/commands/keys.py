@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
 from drlctl.commands.options import JsonOption
 from drlctl.console.completion import complete_bundle
+from drlctl.console.output import note, print_json, print_line, print_table, print_text
 
 ROLES = (
     "client: send requests. peer: a node, which passes requests on. controller: decide requests. trainer: start jobs, sign bundles."
@@ -17,26 +17,9 @@ ROLES = (
     " edge: get the requests of this device, or the service of this edge. operator: run `drlctl move`."
 )
 FolderOption = Annotated[Path | None, typer.Option("--keys", help="Folder of the keys [default: $DRLCTL_KEYS or ~/.config/drlctl/keys].")]
+RoleName = Literal["client", "peer", "controller", "trainer", "learner", "edge", "operator"]
 
-
-class RoleName(StrEnum):
-    """What the holder of a key may do."""
-
-    CLIENT = "client"
-    PEER = "peer"
-    CONTROLLER = "controller"
-    TRAINER = "trainer"
-    LEARNER = "learner"
-    EDGE = "edge"
-    OPERATOR = "operator"
-
-
-app = typer.Typer(
-    help="Make keys, and choose who may connect.",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+app = typer.Typer(help="Make keys, and choose who may connect.", no_args_is_help=True)
 
 
 @app.command("new")
@@ -45,7 +28,6 @@ def new_command(keys: FolderOption = None) -> None:
 
     Nodes and controllers use it when other hosts can reach them, or with --keys.  They accept this key, and those of `drlctl keys allow`.
     """
-    from drlctl.console.output import note, print_line
     from drlctl.runtime.keys.keyring import Keyring, keys_dir, make_keys
 
     folder = keys or keys_dir()
@@ -58,9 +40,6 @@ def new_command(keys: FolderOption = None) -> None:
 @app.command("show")
 def show_command(keys: FolderOption = None, as_json: JsonOption = False) -> None:
     """Print the key of this host or user, and those that may connect."""
-    from drlctl.console.output import print_json, print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.keys.keyring import Keyring, keys_dir, read_allowed
 
     ring = Keyring(keys or keys_dir())
@@ -73,7 +52,7 @@ def show_command(keys: FolderOption = None, as_json: JsonOption = False) -> None
     if others:
         print_text()
         rows = [(o.name, ", ".join(o.roles).replace("learner", f"learner of {o.scenario}") or "revoked", o.key) for o in others]
-        print_grid(Grid(header=("name", "roles", "key"), rows=tuple(rows)), wide=True)
+        print_table(("name", "roles", "key"), rows, wide=True)
 
 
 @app.command("allow")
@@ -87,7 +66,7 @@ def allow_command(
     """Let the holder of a key connect.  Running nodes and controllers notice it at once."""
     from drlctl.runtime.keys.keyring import allow, keys_dir
 
-    allow(keys or keys_dir(), name, key, tuple(each.value for each in role), scenario)
+    allow(keys or keys_dir(), name, key, tuple(role), scenario)
 
 
 @app.command("revoke")
@@ -96,7 +75,6 @@ def revoke_command(
     keys: FolderOption = None,
 ) -> None:
     """Take all roles from a key.  Running nodes and controllers end its connections within a second."""
-    from drlctl.console.output import note
     from drlctl.runtime.keys.keyring import keys_dir, revoke
 
     note(f"revoked {revoke(keys or keys_dir(), name).key}")

@@ -5,9 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drlctl.console.output import print_text
-from drlctl.experiments.output.report import Grid
-from drlctl.experiments.output.terminal import print_grid
+from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import saving_text
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
@@ -41,7 +39,7 @@ def print_compressed(built: Built, wide: bool) -> None:
     print_text("ms of each stage")
     stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
     rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
-    print_grid(Grid(header=("variant", *stages), rows=rows), wide=wide)
+    print_table(("variant", *stages), rows, wide=wide)
 
 
 def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
@@ -68,7 +66,7 @@ def _print_description(built: Built, wide: bool) -> None:
     if built.settings:
         print_text()
         rows = tuple((setting.option, setting.origin, setting.value) for setting in built.settings)
-        print_grid(Grid(header=("setting", "from", "value"), rows=rows, prose="value"), wide=wide)
+        print_table(("setting", "from", "value"), rows, wide=wide, prose="value")
         print_text()
 
 
@@ -108,7 +106,7 @@ def _print_variants(built: Built, wide: bool, quality: str = "test accuracy") ->
         *("variant", quality, *(["mean score"] if scored else [])),
         *("difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
     )
-    print_grid(Grid(header=header, rows=rows), wide=wide)
+    print_table(header, rows, wide=wide)
 
 
 def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...]:
@@ -135,7 +133,7 @@ def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]
     cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
     rows = tuple((str(exit), str(end), f"{right:.1%}", below, share) for exit, (end, right, below, share) in enumerate(cells))
     header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
-    print_grid(Grid(header=header, rows=rows), wide=wide)
+    print_table(header, rows, wide=wide)
     if sure:
         print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {saving_text(sure.saved_fraction, 'the time')}")
 
@@ -189,7 +187,7 @@ def print_difficulty(card: DifficultyCard, wide: bool) -> None:
         )
         for exit in card.exits
     )
-    print_grid(Grid(header=("variant", "exit", "used", "AUC", "log loss", "log loss of the base rate", "errors"), rows=rows), wide=wide)
+    print_table(("variant", "exit", "used", "AUC", "log loss", "log loss of the base rate", "errors"), rows, wide=wide)
     print_text("A prediction is used if it is clearly better than the base rate.")
 
 
@@ -205,7 +203,7 @@ def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: boo
         if leaving and score and manifest.answer != CLASS:
             exits += f" (mean score {score[leaving[-1]]:.3f})"
         rows.append((str(number), f"{variant.cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
-    print_grid(Grid(header=("cut", "bytes", "next stage ms", "exit", "tensors"), rows=tuple(rows), prose="tensors"), wide=wide)
+    print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors")
 
 
 def _listed(entry: Entry) -> tuple[str, ...]:
@@ -241,7 +239,7 @@ def _cut_row(cut: Cut) -> tuple[str, ...]:
 def print_list(entries: list[Entry], wide: bool) -> None:
     """Print a table of models."""
     header = ("model", "version", "input", "trained on", "variants", "factory")
-    print_grid(Grid(header=header, rows=tuple(map(_listed, entries)), prose="variants"), wide=wide)
+    print_table(header, map(_listed, entries), wide=wide, prose="variants")
 
 
 def print_split(split: Split, wide: bool, *, every: bool) -> None:
@@ -252,6 +250,6 @@ def print_split(split: Split, wide: bool, *, every: bool) -> None:
     print_text(f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters, {len(chosen) - 1} stages ({exits})")
     print_text()
     header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
-    print_grid(Grid(header=header, rows=tuple(_cut_row(cut) for cut in shown), prose="tensors"), wide=wide)
+    print_table(header, (_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
     print_text()
     print_text(f"{len(split.cuts)} possible cuts, {len(chosen)} chosen; cut 0 is the input, and the last exit's head follows the last cut")

@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, WideOption, split_names
 from drlctl.console.completion import complete_model
+from drlctl.console.output import ProgressLine, print_json
 from drlctl.runtime.errors import InvalidConfig
 
 NameOption = Annotated[
@@ -107,7 +108,6 @@ def add_command(
     metadata, else they are assumed.  The command prints each setting with its origin.
     """
     from drlctl.commands import model_text
-    from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
     from drlctl.runtime.models.spec.settings import Settings
     from drlctl.workflows.modelling.building import add_model
@@ -195,7 +195,6 @@ def build_command(
     split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
     """
     from drlctl.commands import model_text
-    from drlctl.console.output import ProgressLine, print_json
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
     from drlctl.runtime.models.spec.settings import Settings
     from drlctl.workflows.modelling.building import build_model
@@ -238,7 +237,6 @@ def compress_command(
     The output compares all variants of the model.
     """
     from drlctl.commands import model_text
-    from drlctl.console.output import ProgressLine, print_json
     from drlctl.workflows.modelling.building import compress_model
 
     with ProgressLine() as progress:

@@ -9,13 +9,9 @@ import typer
 from drlctl.commands import modelling
 from drlctl.commands.options import JsonOption, WideOption
 from drlctl.console.completion import complete_model
+from drlctl.console.output import print_json, print_text
 
-app = typer.Typer(
-    help="Add, build, list, remove, split and compress models.",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+app = typer.Typer(help="Add, build, list, remove, split and compress models.", no_args_is_help=True)
 
 app.command("add")(modelling.add_command)
 app.command("build")(modelling.build_command)
@@ -26,7 +22,6 @@ app.command("compress")(modelling.compress_command)
 def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     """List the models of the zoo and your own."""
     from drlctl.commands import model_text
-    from drlctl.console.output import print_json
     from drlctl.workflows.modelling.models import list_models
 
     entries = list_models()
@@ -42,7 +37,6 @@ def remove_command(name: Annotated[str, typer.Argument(help="One of your own mod
 
     Stop the nodes that serve it first.  The files from which you added it stay.
     """
-    from drlctl.console.output import print_text
     from drlctl.runtime.models.registry import remove
 
     remove(name)
@@ -60,7 +54,6 @@ def show_command(
     For each variant: the bytes at every cut, the time of every stage, and the accuracy at every exit.
     """
     from drlctl.commands import model_text
-    from drlctl.console.output import print_json
     from drlctl.workflows.modelling.models import show_model
 
     entry = show_model(name)
@@ -96,7 +89,6 @@ def split_command(
     equal shape from different depths are exits; other outputs are one answer.
     """
     from drlctl.commands import model_text
-    from drlctl.console.output import print_json
     from drlctl.workflows.modelling.splitting import split_network
 
     split = split_network(target, shape, dtype, max_stages)

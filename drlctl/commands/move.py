@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import InsecureOption, JsonOption
+from drlctl.console.output import note, print_json, print_text
 
 
 def command(
@@ -23,7 +24,6 @@ def command(
 
     Your key needs the role operator on both edges.  Each edge's key needs the role edge on the other, and TARGET's on the devices.
     """
-    from drlctl.console.output import note, print_json, print_text
     from drlctl.runtime.transport.sockets import Context
     from drlctl.system.move import move
 

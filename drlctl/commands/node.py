@@ -4,29 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, Literal
 
 import typer
 
 from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption
 from drlctl.console.completion import complete_model, complete_scenario
 
-if TYPE_CHECKING:
-    from drlctl.serving.http_status import PagesConfig
-
-
-class TierName(StrEnum):
-    """Tiers of nodes."""
-
-    device = "device"
-    edge = "edge"
-    cloud = "cloud"
-
 
 def command(
-    tier: Annotated[TierName, typer.Option(help="Tier of this host.")],
+    tier: Annotated[Literal["device", "edge", "cloud"], typer.Option(help="Tier of this host.")],
     scenario: Annotated[
         str,
         typer.Option(
@@ -130,18 +118,25 @@ def command(
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
     from drlctl.runtime.host.logs import configure
+    from drlctl.runtime.node.config import NodeConfig
     from drlctl.runtime.training.access import TrainingAccess
+    from drlctl.runtime.transport.sockets import find_keys
+    from drlctl.serving.http_status import PagesConfig
     from drlctl.serving.node import serve
-    from drlctl.system.cluster import node_config
+    from drlctl.system.cluster import in_scenario
 
     if traces:
-        if tier is not TierName.device:
+        if tier != "device":
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
-    pages = _pages(http, listen, certificate, keys, insecure) if http else None
-    config = node_config(
-        load_scenario(scenario, allow_network or (), settings=settings),
-        tier.value,
+    pages = None
+    if http:
+        page_keys = find_keys(keys, insecure, listen, f"http://{http}")
+        pages = PagesConfig(address=http, keys=page_keys, certificate=certificate, insecure=insecure)
+    chosen = load_scenario(scenario, allow_network or (), settings=settings)
+    given = NodeConfig(
+        name=name or tier,
+        tier=tier,
         listen=listen,
         upstream=upstream[0] if upstream else "",
         other_edges=tuple(upstream or ())[1:],
@@ -149,18 +144,16 @@ def command(
         announce=announce,
         neighbours=tuple(neighbour or ()),
         controller=controller,
-        cost_model=cost_model,
-        emulate=emulate,
-        providers=tuple(provider or ()),
-        model_dirs=tuple(model_dir or ()),
+        cost_model=str(cost_model or ""),
+        model_dirs=tuple(map(str, model_dir or ())),
         models=tuple(model or ()),
         preload=preload,
-        name=name,
         training=TrainingAccess(networks=tuple(allow_network or ()), data=_named_paths(data or ()), state_dir=str(state_dir or "")),
-        keys=keys,
+        keys=str(find_keys(keys, insecure, listen) or ""),
         insecure=insecure,
         grace_s=grace,
     )
+    config = in_scenario(given, chosen, emulate=emulate, providers=tuple(provider or ()))
     configure(verbose=verbose)
     if not traces:
         raise typer.Exit(serve(config, pages))
@@ -168,14 +161,6 @@ def command(
 
     with closing(Traces(traces, config.name, max_traces)) as sender:
         raise typer.Exit(serve(config, pages, sender.add))
-
-
-def _pages(http: str, listen: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:
-    from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.http_status import PagesConfig
-
-    keys = find_keys(keys, insecure, listen, f"http://{http}")
-    return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
 
 
 def _named_paths(options: Iterable[str]) -> dict[str, str]:

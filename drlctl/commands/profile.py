@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import InsecureOption, JsonOption, ModelOption, ScenarioArgument, SetOption, WideOption
+from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
@@ -77,9 +78,6 @@ def command(
 def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
     from drlctl.commands.model_text import print_difficulty
-    from drlctl.console.output import ProgressLine, note, print_json, print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.energy.rapl import energy_difference
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.profiles import profile_path
@@ -89,8 +87,7 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
 
     with ProgressLine() as progress:
         chosen = scenario_of(chosen, model or chosen.model, progress)
-    for line in chosen.topology.emulation_notice():
-        note(line)
+    note(*chosen.topology.emulation_notice())
     attacked = _attack(chosen.model) if privacy else None
     with ProgressLine() as progress:
         profile, residuals = profile_live(chosen, progress)
@@ -101,8 +98,7 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
             note(f"reconstructions: {picture}")
     save_profile(profile, path)
     note(f"profile: {path}")
-    for line in residuals.busy_notice():
-        note(line)
+    note(*residuals.busy_notice())
     if as_json:
         print_json({"profile": profile, "residuals": residuals})
         return
@@ -124,7 +120,7 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
     if difficulty is not None:
         print_difficulty(difficulty, wide)
     if attacked is not None:
-        print_grid(Grid(header=("cut", "correlation", "NMSE", "SSIM", "attack", "s"), rows=tuple(attacked.rows())), wide=wide)
+        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.rows(), wide=wide)
     print_text(
         f"median error of the calibrated simulator: {residuals.median_abs_s * 1e3:.1f} ms ({residuals.median_abs_fraction:.1%})"
         f" over {residuals.num_requests} requests"
@@ -132,16 +128,13 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
 
 
 def _print_variants(profile: Profile, wide: bool) -> None:
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
-
     rows = []
     for name, variant in profile.variants.items():
         times = [f"{1e3 * variant.whole_s(tier):.1f}" for tier in variant.stage_s]
         memory = (f"{variant.size_bytes / 1e6:.2f}", f"{variant.loaded_bytes / 1e6:.1f}")
         rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", *memory))
     header = ("variant", "device ms", "edge ms", "cloud ms", "accuracy", "MB on disk", "MB loaded")
-    print_grid(Grid(header=header, rows=tuple(rows)), wide=wide)
+    print_table(header, rows, wide=wide)
 
 
 def _of_running_nodes(
@@ -149,18 +142,14 @@ def _of_running_nodes(
 ) -> None:
     """Write and print the profile of running nodes, and write their scenario."""
     from drlctl.agents.learned.hardware import hardware_of
-    from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.remote import find_nodes
     from drlctl.workflows.profiles.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
 
     scenario, path = scenario_for_nodes(given, source, out)
     nodes = find_nodes(addresses, scenario, insecure=insecure)
-    for line in nodes.notices:
-        note(line)
+    note(*nodes.notices)
     if (given.background, given.job, given.num_devices) != (scenario.background, None, 1):
         note(f"background load, further devices and training jobs of {given.name!r} are left out")
     with ProgressLine() as progress:
@@ -168,8 +157,7 @@ def _of_running_nodes(
     save_profile(profile, Path(scenario.profile))
     if not path.exists():
         save_scenario(scenario, path)
-    for line in (f"profile: {scenario.profile}", f"scenario: {path}", *profile.steal_notice(), *profile.provider_notice()):
-        note(line)
+    note(f"profile: {scenario.profile}", f"scenario: {path}", *profile.steal_notice(), *profile.provider_notice())
     if any(abs(one.error_fraction) > DISTURBED_FRACTION for one in agreement):
         note(f"the simulator is off by more than {DISTURBED_FRACTION:.0%} for some decisions; measure again at a quieter time")
     if as_json:
@@ -190,15 +178,12 @@ def _of_running_nodes(
         )
         for one in agreement
     )
-    print_grid(Grid(header=("decision", "requests", "live ms", "simulated ms", "error"), rows=rows), wide=wide)
+    print_table(("decision", "requests", "live ms", "simulated ms", "error"), rows, wide=wide)
     print_text(f"next: drlctl train {path}")
 
 
 def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a table."""
-    from drlctl.console.output import note, print_json, print_text
-    from drlctl.experiments.output.report import Grid
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import profile_from_tables
     from drlctl.runtime.profiling.tables.config import load_tables
@@ -219,7 +204,7 @@ def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_jso
             for tier, cuts in places.items()
         ]
         rows.append((name, *whole, f"{info.accuracy['test'][-1]:.1%}"))
-    print_grid(Grid(header=("variant", "device ms", "edge ms", "cloud ms", "accuracy"), rows=tuple(rows)), wide=wide)
+    print_table(("variant", "device ms", "edge ms", "cloud ms", "accuracy"), rows, wide=wide)
     if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
         print_text("the table has no accuracies, so every answer counts as right")
     print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
@@ -227,7 +212,6 @@ def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_jso
 
 def _attack(model: str) -> Attacked:
     """Attack every cut of a model.  Raises MissingExtra."""
-    from drlctl.console.output import ProgressLine
     from drlctl.runtime.models.build import ensure_model
     from drlctl.workflows.profiles.privacy import attack_model
 

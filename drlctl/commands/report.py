@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import JsonOption, WideOption
+from drlctl.console.output import note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.results.runs import RunFolder
@@ -31,7 +32,6 @@ def command(
 
 def show_run(folder: RunFolder, *, wide: bool, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
     """Write the tables and the page of a run, and print its results unless `quiet`.  By default the page needs its extra installed."""
-    from drlctl.console.output import note, show
     from drlctl.experiments.studies.reports import write_report
     from drlctl.runtime.extras import installed, missing_extra
 

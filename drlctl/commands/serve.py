@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, LearningOption, MaxDriftOption, OwnPolicyOption
 from drlctl.console.completion import complete_bundle
+from drlctl.console.output import print_line
 
 
 def command(
@@ -49,7 +50,6 @@ def command(
     The controller prints one JSON line with its addresses when it is ready.  SIGHUP loads the bundle again; if the new one is invalid,
     the old one stays in use.  SIGTERM answers queued requests and stops with exit code 0; a second SIGTERM stops at once.
     """
-    from drlctl.console.output import print_line
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.transport.sockets import find_keys
     from drlctl.serving.controller.daemon import Daemon, DaemonConfig

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 
 from drlctl.commands.options import InsecureOption, JsonOption, StateOption
+from drlctl.console.output import print_json, print_line
 
 if TYPE_CHECKING:
     from drlctl.system.status import SystemStatus
@@ -36,7 +37,6 @@ def command(
     """
     from contextlib import closing, suppress
 
-    from drlctl.console.output import print_json
     from drlctl.runtime.transport.sockets import Context
     from drlctl.system.state import find_running, state_path
     from drlctl.system.status import Questions
@@ -66,7 +66,6 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
     import time
     from collections import deque
 
-    from drlctl.console.output import print_line
     from drlctl.system.status import recent
     from drlctl.system.status_screen import print_status
 

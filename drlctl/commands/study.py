@@ -24,6 +24,7 @@ from drlctl.commands.fit_options import (
 from drlctl.commands.options import JsonOption, NameOption, OutOption, ScenarioArgument, SeedOption, SetOption, WideOption
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_model, complete_policy, complete_scenario
+from drlctl.console.output import ProgressLine, print_text
 
 FRAMES = "video/frames"
 
@@ -31,7 +32,6 @@ app = typer.Typer(
     help="Compare techniques, levels or training jobs; replay a paper.\n\n"
     "Each study prints a table, and writes its results, tables/ and report.html (extra `report`) into a run folder.",
     no_args_is_help=True,
-    rich_markup_mode=None,
 )
 
 
@@ -59,7 +59,6 @@ def techniques(
     and leakage, and the simulator's error.  Exit code 1 if an episode failed.
     """
     from drlctl.commands.evaluate import parse_seeds
-    from drlctl.console.output import ProgressLine
     from drlctl.envs.scenario import load_scenario
     from drlctl.workflows.profiles.profiling import scenario_of
     from drlctl.workflows.studies.techniques import run_techniques
@@ -101,7 +100,6 @@ def levels(
     output has a table, and tests each claim about higher levels: less offloading, shorter paths, less transfer latency and WAN cost,
     more privacy, more compute latency and energy.
     """
-    from drlctl.console.output import ProgressLine
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
 
@@ -173,7 +171,6 @@ def video(
     measures its candidates again in each window; and an oracle.  Every analysis is a request to real nodes.  The first run trains for a
     few minutes.
     """
-    from drlctl.console.output import ProgressLine
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.video.policy import Reprofiling
     from drlctl.experiments.studies.video.run import run_video
@@ -220,7 +217,6 @@ def replay(
     rows.
     """
     from drlctl.agents.heuristics import HEURISTICS
-    from drlctl.console.output import ProgressLine, print_text
     from drlctl.experiments.studies.replay.play import run_replay
     from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
     from drlctl.workflows.comparison.own_policies import import_policies

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -19,6 +18,7 @@ from drlctl.commands.options import (
     TimestepsOption,
     as_options,
 )
+from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
     from drlctl.workflows.training.policy_training import Trained, Training
@@ -27,18 +27,11 @@ NUM_SHOWN = 5
 """Trials in the table of a search."""
 
 
-class AlgorithmName(StrEnum):
-    """Learning algorithms."""
-
-    ppo = "ppo"
-    dqn = "dqn"
-
-
 def command(
     scenario: ScenarioArgument = "congested",
     model: ModelOption = "",
     profile: ProfileOption = None,
-    algo: Annotated[AlgorithmName, typer.Option(help="Learning algorithm.")] = AlgorithmName.ppo,
+    algo: Annotated[Literal["ppo", "dqn"], typer.Option(help="Learning algorithm.")] = "ppo",
     n_timesteps: TimestepsOption = None,
     n_envs: Annotated[
         int | None, typer.Option("--n-envs", min=1, help="Number of environments simulated at once [default: the scenario's].")
@@ -80,7 +73,6 @@ def command(
     With --trials, the other settings are searched, beginning with their defaults.  Run the same command again for more trials.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.console.output import note
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
 
@@ -91,7 +83,7 @@ def command(
     if storage and not trials:
         raise typer.BadParameter("it has an effect only with --trials; leave it out", param_hint="--storage")
     chosen = load_scenario(scenario, settings=settings)
-    config = config_of(algo.value, chosen.training.settings)
+    config = config_of(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray, "tune": trials}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
@@ -100,12 +92,11 @@ def command(
 
     folder = (out or Path("runs/tune")) if trials else _folder(out or Path("runs/train"), resume=resume, overwrite=overwrite)
     chosen, fitting = ensure_pair(chosen, model, profile)
-    for line in training_notice(chosen):
-        note(line)
+    note(*training_notice(chosen))
     training = Training(
         scenario=with_queue_factors(chosen, fitting),
         profile=fitting,
-        algo=algo.value,
+        algo=algo,
         seed=seed,
         timesteps=n_timesteps,
         num_envs=n_envs,
@@ -121,7 +112,6 @@ def command(
 
 def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     """The folder for a training.  An earlier result in it is replaced only with `overwrite`."""
-    from drlctl.console.output import note
     from drlctl.workflows.training.policy_training import forget_checkpoints, free_folder, has_result
 
     if resume:
@@ -139,7 +129,6 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
 
 def _search(training: Training, num_trials: int, storage: str, out: Path, ray: str, source: str, *, as_json: bool) -> None:
     """Run trials, and print the best.  `source` is the scenario with its settings, for the next command."""
-    from drlctl.console.output import ProgressLine, note, print_json, print_text
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.workflows.training.tuning import open_study, trials_table, tune
 
@@ -162,7 +151,6 @@ def _search(training: Training, num_trials: int, storage: str, out: Path, ray: s
 def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, *, as_json: bool) -> None:
     """Train with each seed, and print the costs.  `source` is the scenario with its settings, for the next command."""
     from drlctl.agents.learned.hardware import hardware_of
-    from drlctl.console.output import ProgressLine, note, print_json
     from drlctl.envs.simulation.supported import not_trained_on
     from drlctl.workflows.training.policy_training import train_seeds
 
@@ -191,7 +179,6 @@ def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str,
 
 def _print_results(next_command: str, results: list[Trained]) -> None:
     """The costs, and the next command."""
-    from drlctl.console.output import note, print_text
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import saving_text
     from drlctl.workflows.training.policy_training import seeds_table

@@ -20,6 +20,7 @@ from drlctl.commands.options import (
     SetOption,
     StateOption,
 )
+from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.envs.pairing import Pair
@@ -50,7 +51,7 @@ def command(
     stdout is a terminal.
     """
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.console.output import ProgressLine, note
+    from drlctl.envs.cost.model import build_cost_model
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.artifacts.manifest import load_manifest
     from drlctl.runtime.files import log_dir
@@ -77,7 +78,7 @@ def command(
             chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
         cost_model, daemon, tau = bundle, None, None
         if pair is not None and (profile is not None or bundle is None):
-            cost_model = stack.enter_context(cost_model_file(pair.profile, chosen))
+            cost_model = stack.enter_context(cost_model_file(build_cost_model(pair.profile, chosen)))
         if trained is not None:
             tau = learned_rule(trained, chosen)
             with ProgressLine() as progress:
@@ -92,8 +93,7 @@ def command(
             system = stack.enter_context(
                 published_system(chosen, path, progress, cost_model=cost_model, controller=controller, tau=tau, logs=logs)
             )
-        for line in chosen.topology.emulation_notice():
-            note(line)
+        note(*chosen.topology.emulation_notice())
         _print_ready(system, path, logs, daemon.ready["http"] if daemon is not None else None)
         try:
             until_stopped(Watch(system, path, daemon))
@@ -105,8 +105,6 @@ def command(
 
 def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: object) -> None:
     """Tell a user the next command, and a program the addresses."""
-    from drlctl.console.output import print_line, print_text
-
     if sys.stdout.isatty():
         if page:
             print_text(f"live page: {page}")

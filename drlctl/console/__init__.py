@@ -1,1 +1,1 @@
-"""Output, exit codes, shell completion and checks for extras, shared by all commands."""
+"""Output, exit codes and shell completion, shared by all commands."""

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from drlctl.experiments.output.report import Report
-from drlctl.experiments.output.terminal import print_lines, print_report, wrapped
+from drlctl.experiments.output.report import Grid, Report
+from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrapped
 from drlctl.runtime.files import encode_json
 from drlctl.runtime.text import printable
 
@@ -51,11 +52,16 @@ def print_text(text: str = "") -> None:
     print_lines([text])
 
 
-def note(text: str) -> None:
-    """Print a line on stderr: wrapped on a terminal, with the time of day elsewhere."""
-    text = printable(text)
-    line = wrapped(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
-    sys.stderr.write(line + "\n")
+def print_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, wide: bool = False, prose: str = "") -> None:
+    """Print a table on stdout.  `wide`: also the columns that do not fit.  `prose`: the title of a column that may be wrapped."""
+    print_grid(Grid(header=header, rows=tuple(rows), prose=prose), wide=wide)
+
+
+def note(*lines: str) -> None:
+    """Print lines on stderr: wrapped on a terminal, with the time of day elsewhere."""
+    for text in map(printable, lines):
+        line = wrapped(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
+        sys.stderr.write(line + "\n")
     sys.stderr.flush()
 
 

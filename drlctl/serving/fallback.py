@@ -12,14 +12,9 @@ from drlctl.envs.cost.comparison import Comparison
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.files import read_json
 from drlctl.runtime.messages import Decision, DeviceReport, Observation
 from drlctl.serving.drift import DriftWatch, log_drift
-
-
-def save_cost_model(cost_model: CostModel, path: Path) -> None:
-    """Write a cost model atomically as indented JSON."""
-    write_json(path, cost_model)
 
 
 def load_cost_model(path: Path, signers: Collection[str] | None = None) -> CostModel:

@@ -115,12 +115,8 @@ class HttpStatus:
         except OSError as exc:  # also of the ssl module
             raise InvalidConfig(f"{certificate} must have a certificate and its private key, in PEM format: {exc}") from exc
         try:
-            listener = _Listener(socket.AF_INET6 if ":" in host else socket.AF_INET)
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.bind((host, port))
-            listener.listen(MAX_CONNECTIONS)
+            listener = _Listener(host, port)
         except OSError as exc:
-            listener.close()
             raise InvalidConfig(f"cannot serve HTTP on {address}: {exc.strerror or exc}; choose another --http HOST:PORT") from exc
         shown = f"[{host}]" if ":" in host else host
         self.address = f"http{'s' if certificate else ''}://{shown}:{listener.getsockname()[1]}"
@@ -145,9 +141,17 @@ def parse_host_port(address: str) -> tuple[str, int]:
 class _Listener(socket.socket):
     """A listening socket that ends the oldest of its connections if there are too many."""
 
-    def __init__(self, family: int) -> None:
-        super().__init__(family)
+    def __init__(self, host: str, port: int) -> None:
+        """Raises OSError."""
+        super().__init__(socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._accepted: list[socket.socket] = []
+        try:
+            self.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self.bind((host, port))
+            self.listen(MAX_CONNECTIONS)
+        except OSError:
+            self.close()
+            raise
 
     def accept(self) -> tuple[socket.socket, object]:
         """Accept a connection.  The event loop calls it, also for connections that never finish their TLS handshake."""

@@ -8,18 +8,15 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-import msgspec
 
 from drlctl.console.exit_codes import report
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import Outcome, StatusReport
+from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.decider import Fallback
 from drlctl.runtime.node.process import run_node
@@ -30,41 +27,6 @@ from drlctl.serving.systemd import is_supervised, notifying
 if TYPE_CHECKING:
     from drlctl.serving.http_status import PagesConfig
 
-LIVE_S = 5.0
-"""Time without a status after which the node counts as hung.  One is due each second."""
-
-
-class NodeHealth:
-    """What a node's status pages tell.  The node gives its status, and the pages read the latest one in their own thread."""
-
-    def __init__(self) -> None:
-        from drlctl.serving.node_metrics import NodeMetrics  # only nodes with pages or a watchdog need it
-
-        self._latest: StatusReport | None = None
-        self._updated_at_s = 0.0
-        self._metrics = NodeMetrics(lambda: self._latest)
-
-    def update(self, status: StatusReport) -> None:
-        """Set the latest status."""
-        self._latest, self._updated_at_s = status, time.monotonic()
-
-    def live(self) -> bool:
-        """Whether the node runs, or still starts."""
-        return self._latest is None or time.monotonic() - self._updated_at_s < LIVE_S
-
-    def ready(self) -> bool:
-        """Whether the node accepts requests."""
-        return self._latest is not None and not self._latest.stopping and self.live()
-
-    def status(self) -> dict[str, object]:
-        """The content of /status."""
-        latest = msgspec.to_builtins(self._latest) if self._latest is not None else {}
-        return {"ready": self.ready(), "live": self.live(), **latest}
-
-    def exposition(self) -> bytes:
-        """The content of /metrics."""
-        return self._metrics.exposition()
-
 
 def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Callable[[Outcome], None] | None = None) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a cost model, otherwise device-only.
@@ -74,6 +36,8 @@ def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Call
     fallback = _fallback(config)
     if pages is None and not is_supervised():
         return run_node(config, fallback, on_outcome=on_outcome)
+    from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
+
     health = NodeHealth()
     with contextlib.ExitStack() as stack:
         http = stack.enter_context(contextlib.closing(pages.serve(health))).address if pages is not None else ""

@@ -1,8 +1,9 @@
-"""Prometheus metrics of a node, in base units, read from its latest status.  No label has unbounded values."""
+"""Health and Prometheus metrics of a node, read from its latest status.  Metrics are in base units, and no label has unbounded values."""
 
 from __future__ import annotations
 
 import itertools
+import time
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import version
@@ -13,6 +14,8 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector, gener
 
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, PARTS, LatencyCounts, Status, StatusReport
 
+LIVE_S = 5.0
+"""Time without a status after which the node counts as hung.  One is due each second."""
 EVENTS: dict[str, str] = {
     "decision_timeouts": "The controller did not decide in time, and the fallback did.",
     "controller_down": "The fallback decided at once, because the controller had missed several answers in a row.",
@@ -207,23 +210,40 @@ NODE_METRICS = (
 )
 
 
-class NodeMetrics:
-    """The metrics of one node, and of its process."""
+class NodeHealth:
+    """The content of a node's status pages.  The node sets its status, and the pages read the latest one in their own thread."""
 
-    def __init__(self, latest: Callable[[], StatusReport | None]) -> None:
-        """`latest`: the node's latest status; None before it is ready."""
-        self._latest = latest
+    def __init__(self) -> None:
+        self._latest: StatusReport | None = None
+        self._updated_at_s = 0.0
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         self.registry.register(self)
 
+    def update(self, status: StatusReport) -> None:
+        """Set the latest status."""
+        self._latest, self._updated_at_s = status, time.monotonic()
+
+    def live(self) -> bool:
+        """Whether the node runs, or still starts."""
+        return self._latest is None or time.monotonic() - self._updated_at_s < LIVE_S
+
+    def ready(self) -> bool:
+        """Whether the node accepts requests."""
+        return self._latest is not None and not self._latest.stopping and self.live()
+
+    def status(self) -> dict[str, object]:
+        """The content of /status."""
+        latest = msgspec.to_builtins(self._latest) if self._latest is not None else {}
+        return {"ready": self.ready(), "live": self.live(), **latest}
+
     def collect(self) -> Iterator[Metric]:
         """All metrics with their values, for the registry."""
-        report = self._latest()
+        report = self._latest
         if report is not None:
             for metric in NODE_METRICS:
                 yield metric.family(report)
 
     def exposition(self) -> bytes:
-        """The Prometheus text format."""
+        """The content of /metrics."""
         return generate_latest(self.registry)

@@ -36,24 +36,24 @@ LOG_PERIOD_S = 60.0
 LINKS = ("uplink", "wan")
 
 
-class Step(NamedTuple):
+class SpanTree(NamedTuple):
     """A span without its start time."""
 
     name: str
     tier: Tier
     duration_s: float
     kind: SpanKind = SpanKind.INTERNAL
-    parts: tuple[Step, ...] = ()
+    parts: tuple[SpanTree, ...] = ()
 
 
-class Ended(NamedTuple):
+class SentOutcome(NamedTuple):
     """An outcome, and the time of day at which it was sent."""
 
     outcome: Outcome
     at_ns: int
 
 
-def steps_of(times: Breakdown, index: int = 0) -> Step:
+def steps_of(times: Breakdown, index: int = 0) -> SpanTree:
     """The span of a request on the tier with this index.  It contains those of the tiers above.  Steps that took no time are left out."""
     tier = TIERS[index]
     on_device = tier == "device"
@@ -69,18 +69,18 @@ def steps_of(times: Breakdown, index: int = 0) -> Step:
         "codec": times.codec_s[index],
         "serialise": times.serialise_s[index],
     }
-    parts = [Step(name, tier, duration_s) for name, duration_s in durations_s.items()]
+    parts = [SpanTree(name, tier, duration_s) for name, duration_s in durations_s.items()]
     if index < len(LINKS):
         above = steps_of(times, index + 1)
         waited_s = max(0.0, times.transfer_s[index]) + above.duration_s
-        parts.append(Step(LINKS[index], tier, waited_s, SpanKind.CLIENT, (above,) if above.parts else ()))
+        parts.append(SpanTree(LINKS[index], tier, waited_s, SpanKind.CLIENT, (above,) if above.parts else ()))
     if on_device:
-        parts.append(Step("postprocess", tier, times.postprocess_s))
+        parts.append(SpanTree("postprocess", tier, times.postprocess_s))
     taken = tuple(part for part in parts if part.duration_s > 0)
-    return Step(tier, tier, sum(part.duration_s for part in taken), SpanKind.SERVER, taken)
+    return SpanTree(tier, tier, sum(part.duration_s for part in taken), SpanKind.SERVER, taken)
 
 
-def worst(ended: Iterable[Ended], number: int) -> list[Ended]:
+def worst(ended: Iterable[SentOutcome], number: int) -> list[SentOutcome]:
     """At most `number` requests: failed ones first, then the slowest."""
     return heapq.nlargest(number, ended, key=lambda one: (one.outcome.status != "ok", one.outcome.latency_s))
 
@@ -109,14 +109,14 @@ class Traces:
         logging.getLogger(OTLPSpanExporter.__module__).addFilter(self._may_log)
         self._processor = BatchSpanProcessor(exporter, schedule_delay_millis=PERIOD_S * 1e3)
         self._tracers = {tier: self._tracer(tier) for tier in TIERS}
-        self._waiting: deque[Ended] = deque(maxlen=MAX_WAITING)
+        self._waiting: deque[SentOutcome] = deque(maxlen=MAX_WAITING)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="traces", daemon=True)
         self._thread.start()
 
     def add(self, outcome: Outcome) -> None:
         """A request has just ended.  Never waits."""
-        self._waiting.append(Ended(outcome, time.time_ns()))
+        self._waiting.append(SentOutcome(outcome, time.time_ns()))
 
     def close(self) -> None:
         """Send the last traces, and stop."""
@@ -145,7 +145,7 @@ class Traces:
                 if root.duration_s * 1e9 < at_ns:  # clients and nodes above can claim any duration, but no span starts before 1970
                     self._record(root, at_ns - _ns(root), Context(), outcome)
 
-    def _record(self, step: Step, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:
+    def _record(self, step: SpanTree, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:
         """Record a span, with its parts in the middle of it.  `outcome`: only for the root."""
         span = self._tracers[step.tier].start_span(step.name, parent, step.kind, start_time=start_ns)
         if outcome is not None:
@@ -159,7 +159,7 @@ class Traces:
         span.end(start_ns + _ns(step))
 
 
-def _ns(step: Step) -> int:
+def _ns(step: SpanTree) -> int:
     return int(step.duration_s * 1e9)
 
 

@@ -11,21 +11,19 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.messages import TauSpec, Tier
+from drlctl.runtime.files import write_json
+from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.training.access import TrainingAccess, access_for
-from drlctl.runtime.transport.sockets import find_keys
-from drlctl.serving.fallback import save_cost_model
-from drlctl.system.state import RunningState, check_unpublished, own_start_s, remove_state, write_state
+from drlctl.runtime.training.access import access_for
+from drlctl.system.state import RunningState, check_unpublished, remove_state, start_s, write_state
 
 NODE_ENTRY = "drlctl.serving.node"
 """The module that runs a node with a fallback policy."""
@@ -38,72 +36,34 @@ def without_emulation(topology: Topology) -> Topology:
     return msgspec.structs.replace(topology, **real, **links)
 
 
-def node_config(
-    scenario: Scenario,
-    tier: Tier,
-    *,
-    model_dirs: tuple[Path, ...] = (),
-    models: tuple[str, ...] = (),
-    preload: bool | None = None,
-    emulate: bool = False,
-    providers: tuple[str, ...] = (),
-    listen: str = "tcp://127.0.0.1:*",
-    upstream: str = "",
-    other_edges: tuple[str, ...] = (),
-    discover: bool = False,
-    announce: bool = False,
-    neighbours: tuple[str, ...] = (),
-    controller: str = "",
-    cost_model: Path | None = None,
-    name: str = "",
-    training: TrainingAccess | None = None,
-    keys: Path | None = None,
-    insecure: bool = False,
-    grace_s: float = 4.0,
-) -> NodeConfig:
-    """The configuration of one node of the scenario.
+def in_scenario(node: NodeConfig, scenario: Scenario, *, emulate: bool = False, providers: tuple[str, ...] = ()) -> NodeConfig:
+    """A node's configuration with the scenario's topology and privacy limits.
 
-    `providers` replace the execution providers in the scenario.  `keys`: by default those of `find_keys`.
-
-    Its models are in `model_dirs`, and `models` are fetched from upstream; without both, the scenario's models are used, and built if
-    needed.  Raises InvalidConfig for settings that contradict each other, before a model is built.
+    A node without models of its own gets those of the scenario, which are built if needed.
+    `providers` replace the execution providers of the node's tier.
     """
     topology = scenario.topology if emulate else without_emulation(scenario.topology)
     if providers:
-        own = msgspec.structs.replace(topology.tier(tier), providers=providers)
-        topology = msgspec.structs.replace(topology, **{tier: own})
-    config = NodeConfig(
-        name=name or tier,
-        tier=tier,
-        models=models,
-        preload=preload,
-        listen=listen,
-        upstream=upstream,
-        other_edges=other_edges,
-        discover=discover,
-        announce=announce,
-        neighbours=neighbours,
-        controller=controller,
-        cost_model=str(cost_model or ""),
+        own = msgspec.structs.replace(topology.tier(node.tier), providers=providers)
+        topology = msgspec.structs.replace(topology, **{node.tier: own})
+    folders = node.model_dirs if node.model_dirs or node.models else tuple(map(str, ensure_models(scenario.models)))
+    if topology.tier(node.tier).difficulty and folders:
+        ensure_difficulty(Path(folders[0]))
+    return msgspec.structs.replace(
+        node,
+        model_dirs=folders,
         max_similarity=scenario.workload.max_similarity,
         topology=topology,
-        training=msgspec.structs.replace(training or TrainingAccess(), private=scenario.fit.data.private),
-        keys=str(find_keys(keys, insecure, listen) or ""),
-        insecure=insecure,
-        grace_s=grace_s,
+        training=msgspec.structs.replace(node.training, private=scenario.fit.data.private),
     )
-    folders = model_dirs if model_dirs or models else ensure_models(scenario.models)
-    if scenario.topology.tier(tier).difficulty and folders:
-        ensure_difficulty(folders[0])
-    return msgspec.structs.replace(config, model_dirs=tuple(map(str, folders)))
 
 
 @contextlib.contextmanager
-def cost_model_file(profile: Profile, scenario: Scenario) -> Iterator[Path]:
-    """A temporary file with the cost model of all valid decisions, for a node."""
+def cost_model_file(cost_model: CostModel) -> Iterator[Path]:
+    """A temporary file with the cost model, for nodes and the controller."""
     with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
         path = Path(folder) / "cost-model.json"
-        save_cost_model(build_cost_model(profile, scenario), path)
+        write_json(path, cost_model)
         yield path
 
 
@@ -157,9 +117,8 @@ def published_system(
         state = RunningState(
             scenario=scenario.name,
             model=scenario.model,
-            model_dirs=tuple(map(str, model_dirs)),
             pid=os.getpid(),
-            started_at_s=own_start_s(),
+            started_at_s=start_s(os.getpid()),
             addresses=dict(nodes.addresses),
             controller=controller,
             deadline_s=scenario.workload.deadline_s,

@@ -12,7 +12,7 @@ from drlctl.console.output import note
 from drlctl.envs.system import JobReport
 from drlctl.runtime.node.launch import Process
 from drlctl.system.cluster import PublishedSystem
-from drlctl.system.restarts import Restarts, services_of
+from drlctl.system.restarts import restarters_of
 from drlctl.system.state import restore_state
 
 CHECK_PERIOD_S = 0.5
@@ -25,11 +25,12 @@ class Watch:
         """`path`: its state file.  `controller`: the daemon that was started with the system."""
         self._system, self._reported = system, False
         self._path = path
-        self._restarts = Restarts(services_of(system.nodes, controller))
+        self._restarters = restarters_of(system.nodes, controller)
 
     def __call__(self) -> None:
         """Start processes again that have ended, and write the state file again if it is gone."""
-        self._restarts.check()
+        for restarter in self._restarters:
+            restarter.check()
         restore_state(self._system.state, self._path)
         failure = self._system.job.failure if self._system.job is not None else ""
         if failure and not self._reported:

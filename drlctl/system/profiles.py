@@ -79,8 +79,7 @@ def _read(scenario: Scenario, model: str, path: Path) -> Pair:
 
 
 def _noted(scenario: Scenario, found: Pair) -> Pair:
-    for line in (*stretch_notice(scenario, found.scenario), *found.profile.steal_notice()):
-        note(line)
+    note(*stretch_notice(scenario, found.scenario), *found.profile.steal_notice())
     return found
 
 

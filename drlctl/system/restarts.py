@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Callable
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.logs import log_state
@@ -17,67 +15,55 @@ STEADY_S = 60.0
 """A process that has run for this long starts again without a pause."""
 
 
-class Service(NamedTuple):
-    """A process that is to run always."""
+class Restarter:
+    """Starts one process again whenever it has ended.  Ends and starts are logged."""
 
-    process: Callable[[], Process]
-    restart: Callable[[], None]
-    """Starts it again at the same address.  Raises SystemFailure."""
-
-
-def services_of(nodes: RunningNodes, controller: Process | None) -> dict[str, Service]:
-    """The nodes, and the controller if there is one."""
-
-    def node(name: str) -> Service:
-        return Service(lambda: nodes.processes[name], lambda: nodes.restart(name))
-
-    services = {name: node(name) for name in nodes.processes}
-    if controller is not None:
-        address, http = str(controller.ready["address"]), str(controller.ready.get("http") or "").partition("://")[2]
-        services["controller"] = Service(lambda: controller, lambda: controller.restart("--listen", address, "--http", http))
-    return services
-
-
-@dataclass(slots=True)
-class _Attempts:
-    pause_s: float = 0.0
-    started_at_s: float = 0.0
-    due_at_s: float | None = None
-    """When the ended process starts again; None while it runs."""
-
-
-class Restarts:
-    """Checks services, and starts those again that have ended."""
-
-    def __init__(self, services: Mapping[str, Service], clock: Callable[[], float] = time.monotonic) -> None:
-        self._services, self._clock = services, clock
-        self._attempts = {name: _Attempts(started_at_s=clock()) for name in services}
+    def __init__(
+        self, name: str, process: Callable[[], Process], restart: Callable[[], None], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """`process` returns the present process.  `restart` starts it again at the same address, or raises SystemFailure."""
+        self._name = name
+        self._process = process
+        self._restart = restart
+        self._clock = clock
+        self._pause_s = 0.0
+        self._started_at_s = clock()
+        self._due_at_s: float | None = None
+        """When the ended process starts again; None while it runs."""
 
     def check(self) -> None:
-        """Start all services whose pause has passed.  Ends and starts are logged."""
-        for name, service in self._services.items():
-            attempts = self._attempts[name]
-            if attempts.due_at_s is None and not service.process().alive:
-                self._ended(name, service, attempts)
-            if attempts.due_at_s is not None and self._clock() >= attempts.due_at_s:
-                self._start(name, service, attempts)
-
-    def _ended(self, name: str, service: Service, attempts: _Attempts) -> None:
-        now_s = self._clock()
-        if now_s - attempts.started_at_s > STEADY_S:
-            attempts.pause_s = 0.0
-        attempts.due_at_s = now_s + attempts.pause_s
-        reason = service.process().exit_reason
-        log_state("a process ended", {"process": name, "reason": reason, "restart_in_s": attempts.pause_s}, "error")
-        attempts.pause_s = min(max(2 * attempts.pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
-
-    def _start(self, name: str, service: Service, attempts: _Attempts) -> None:
+        """Start the process if it has ended and its pause has passed."""
+        if self._due_at_s is None and not self._process().alive:
+            if self._clock() - self._started_at_s > STEADY_S:
+                self._pause_s = 0.0
+            self._schedule("a process ended", self._process().exit_reason)
+        if self._due_at_s is None or self._clock() < self._due_at_s:
+            return
         try:
-            service.restart()
+            self._restart()
         except SystemFailure as exc:
-            attempts.due_at_s = self._clock() + attempts.pause_s
-            log_state("a process does not start", {"process": name, "reason": str(exc), "restart_in_s": attempts.pause_s}, "error")
-            attempts.pause_s = min(2 * attempts.pause_s, LONGEST_PAUSE_S)
+            self._schedule("a process does not start", str(exc))
         else:
-            attempts.started_at_s, attempts.due_at_s = self._clock(), None
-            log_state("a process runs again", {"process": name, "pid": service.process().pid})
+            self._started_at_s = self._clock()
+            self._due_at_s = None
+            log_state("a process runs again", {"process": self._name, "pid": self._process().pid})
+
+    def _schedule(self, event: str, reason: str) -> None:
+        """Set the time of the next start, and lengthen the pause after it."""
+        self._due_at_s = self._clock() + self._pause_s
+        log_state(event, {"process": self._name, "reason": reason, "restart_in_s": self._pause_s}, "error")
+        self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
+
+
+def restarters_of(nodes: RunningNodes, controller: Process | None) -> list[Restarter]:
+    """One for each node, and one for the controller if there is one."""
+
+    def of_node(name: str) -> Restarter:
+        return Restarter(name, lambda: nodes.processes[name], lambda: nodes.restart(name))
+
+    restarters = [of_node(name) for name in nodes.processes]
+    if controller is not None:
+        address = str(controller.ready["address"])
+        http = str(controller.ready.get("http") or "").partition("://")[2]
+        restarters.append(Restarter("controller", lambda: controller, lambda: controller.restart("--listen", address, "--http", http)))
+    return restarters

@@ -17,11 +17,10 @@ from drlctl.runtime.files import private_temporary_dir, user_id, write_json
 
 
 class RunningState(msgspec.Struct, frozen=True, kw_only=True):
-    """The addresses, models and launcher of a running system."""
+    """The addresses, model and launcher of a running system."""
 
     scenario: str
     model: str
-    model_dirs: tuple[str, ...]
     pid: int
     """Process id of the launcher."""
     started_at_s: float
@@ -52,11 +51,6 @@ def start_s(pid: int) -> float:
     except OSError:
         return float(psutil.Process(pid).create_time())
     return int(fields[19]) / os.sysconf("SC_CLK_TCK")  # field 22 of proc_pid_stat(5); the program's name, field 2, may have blanks
-
-
-def own_start_s() -> float:
-    """Start time of this process."""
-    return start_s(os.getpid())
 
 
 def write_state(state: RunningState, path: Path) -> None:

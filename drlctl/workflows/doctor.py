@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import platform
-import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
-from functools import partial
+from contextlib import closing
 from importlib.metadata import PackageNotFoundError, version
 from typing import Literal
 
@@ -49,20 +47,18 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 def examine() -> list[Check]:
     """Run all checks.  `fail`: drlctl does not work here; `warn`: a part of it does not."""
-    checks: tuple[Callable[[], Check], ...] = (
-        _python,
-        partial(_packages, ""),
-        partial(_packages, "train"),
-        partial(_packages, "report"),
-        _inference,
-        _cores,
-        _threads,
-        _memory,
-        _loopback,
-        _cache,
-        _models,
-    )
-    return [*(check() for check in checks), *(_scenario(name) for name in shipped_scenarios())]
+    return [
+        _python(),
+        *map(_packages, ("", "train", "report")),
+        _inference(),
+        _cores(),
+        _threads(),
+        _memory(),
+        _loopback(),
+        _cache(),
+        _models(),
+        *map(_scenario, shipped_scenarios()),
+    ]
 
 
 def is_fit(checks: list[Check]) -> bool:
@@ -74,8 +70,7 @@ def _python() -> Check:
     detail = (
         f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl {_version('drlctl') or 'not installed'}"
     )
-    good = sys.version_info >= (3, 11)
-    return Check(name="python", verdict="ok" if good else "fail", detail=detail, fix="" if good else "install Python 3.11 or newer")
+    return Check(name="python", verdict="ok", detail=detail)
 
 
 def _packages(extra: str) -> Check:
@@ -140,24 +135,18 @@ def _loopback() -> Check:
 def _echo(count: int) -> list[float]:
     """Seconds of `count` round trips between two sockets of this process."""
     seconds = []
-    with Context() as context:
-        router = context.router()
-        dealer = context.dealer(router.address)
-        try:
-            here, there = Poller([dealer]), Poller([router])
-            for sequence in range(count):
-                started_s = time.perf_counter()
-                until_s = started_s + ECHO_TIMEOUT_S
-                while not dealer.send(to_frames(Ping(sequence=sequence))) and time.perf_counter() < until_s:
-                    there.wait(0.01)  # not connected yet
-                received = router.recv() if there.wait(ECHO_TIMEOUT_S) else None
-                answer = dealer.recv() if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S) else None
-                if answer is None or from_frames(answer)[0] != Ping(sequence=sequence):
-                    raise OSError(f"echo {sequence} did not come back within {ECHO_TIMEOUT_S:g} s")
-                seconds.append(time.perf_counter() - started_s)
-        finally:
-            dealer.close()
-            router.close()
+    with Context() as context, closing(context.router()) as router, closing(context.dealer(router.address)) as dealer:
+        here, there = Poller([dealer]), Poller([router])
+        for sequence in range(count):
+            started_s = time.perf_counter()
+            until_s = started_s + ECHO_TIMEOUT_S
+            while not dealer.send(to_frames(Ping(sequence=sequence))) and time.perf_counter() < until_s:
+                there.wait(0.01)  # not connected yet
+            received = router.recv() if there.wait(ECHO_TIMEOUT_S) else None
+            answer = dealer.recv() if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S) else None
+            if answer is None or from_frames(answer)[0] != Ping(sequence=sequence):
+                raise OSError(f"echo {sequence} did not come back within {ECHO_TIMEOUT_S:g} s")
+            seconds.append(time.perf_counter() - started_s)
     return seconds
 
 

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sized
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
 from drlctl.runtime.files import write_atomically
@@ -64,13 +64,12 @@ def spread(
     *,
     num_parts: int | None = None,
     ray: str = "",
-    num_processes: int | None = None,
     progress: Progress = silent,
 ) -> Iterator[tuple[Part, Result]]:
     """Call the function for every part, and yield each part with its result when it is done.
 
     `ray`: address of a Ray cluster, `auto` for the one that this host belongs to; empty for this host alone.  The part's function and
-    argument must then be importable on all its hosts.  `num_processes`: on this host, by default one for each processor.
+    argument must then be importable on all its hosts.  This host alone runs one process for each processor.
     `parts` are taken from the iterable only when there is a worker for them, so they may depend on earlier results.
     `num_parts`: their number, of which `progress` gets the share that is done; needed if `parts` has no length.
 
@@ -79,18 +78,14 @@ def spread(
     if num_parts is None:
         num_parts = len(parts) if isinstance(parts, Sized) else 1
     shares = _Shares(progress, num_parts)
-    if ray:
-        with _RayWorkers(ray) as workers:
-            yield from _run(workers, function, parts, shares)
-        return
-    processes = min(num_processes or int(usable_processors()), num_parts)
-    if processes <= 1:
+    processes = min(int(usable_processors()), num_parts)
+    if not ray and processes <= 1:
         for index, part in enumerate(parts):
             yield part, function(part, shares.of(index, part))
             shares.done(index)
         return
-    with _Processes(processes) as workers:
-        yield from _run(workers, function, parts, shares)
+    with _ray_workers(function, ray) if ray else _local_workers(function, processes) as workers:
+        yield from _run(workers, parts, shares)
 
 
 class _Shares:
@@ -113,31 +108,27 @@ class _Shares:
         self._shares[index] = 1.0
 
 
-class _Workers(Protocol):
-    """Other processes, on this host or on others."""
+class _Workers(NamedTuple, Generic[Result]):
+    """Other processes that run one function, on this host or on others."""
 
-    @property
-    def capacity(self) -> int:
-        """How many parts can run at the same time."""
-
-    def start(self, function: Function[Result], index: int, part: Part) -> Future[Result]:
-        """Begin a part."""
-
-    def result(self, future: Future[Result]) -> Result:
-        """The result of a part that is done.  Raises PeerLost if its process was lost, else what the function raised."""
-
-    def news(self) -> Iterator[News]:
-        """What has arrived since the last call."""
+    capacity: Callable[[], int]
+    """How many parts can run at the same time."""
+    start: Callable[[int, Part], Future[Result]]
+    """Begins the part with this index."""
+    result: Callable[[Future[Result]], Result]
+    """The result of a part that is done.  Raises PeerLost if its process was lost, else what the function raised."""
+    news: Any
+    """A queue of News."""
 
 
-def _run(workers: _Workers, function: Function[Result], parts: Iterable[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
+def _run(workers: _Workers[Result], parts: Iterable[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
     waiting = enumerate(parts)
     known: dict[int, tuple[Part, Progress]] = {}
     losses: dict[int, int] = {}
     running: dict[Future[Result], int] = {}
 
     def read_news() -> None:
-        for index, step, share, files in workers.news():
+        for index, step, share, files in _received(workers.news):
             part, show = known[index]
             for name, content in files.items():
                 assert part.folder is not None, "only a part with a folder sends files"
@@ -146,10 +137,10 @@ def _run(workers: _Workers, function: Function[Result], parts: Iterable[Part], s
             show(step, share)
 
     while True:
-        while len(running) < workers.capacity and (following := next(waiting, None)) is not None:
+        while len(running) < workers.capacity() and (following := next(waiting, None)) is not None:
             index, part = following
             known[index] = part, shares.of(index, part)
-            running[workers.start(function, index, part)] = index
+            running[workers.start(index, part)] = index
         if not running:
             return
         done, _ = wait(running, timeout=POLL_S, return_when=FIRST_COMPLETED)
@@ -164,7 +155,7 @@ def _run(workers: _Workers, function: Function[Result], parts: Iterable[Part], s
                 if losses[index] > MAX_LOSSES:
                     raise SystemFailure(f"{part.name} lost {losses[index]} workers without progress, the last one with: {exc}") from exc
                 show("its worker was lost, so it goes on elsewhere", 0.0)
-                running[workers.start(function, index, part)] = index
+                running[workers.start(index, part)] = index
                 continue
             shares.done(index)
             yield part, result
@@ -173,32 +164,18 @@ def _run(workers: _Workers, function: Function[Result], parts: Iterable[Part], s
 # ---------------------------------------------------------------- processes of this host
 
 
-class _Processes(contextlib.AbstractContextManager["_Processes"]):
+@contextlib.contextmanager
+def _local_workers(function: Function[Result], capacity: int) -> Iterator[_Workers[Result]]:
     """Processes of this host.  They work in the parts' own folders."""
-
-    def __init__(self, capacity: int) -> None:
-        self.capacity = capacity
-        os.environ.setdefault("OMP_NUM_THREADS", "1")  # the processes inherit it, and share the processors
-        context = multiprocessing.get_context("spawn")
-        self._manager = context.Manager()
-        self._queue: Any = self._manager.Queue()
-        self._pool = ProcessPoolExecutor(capacity, mp_context=context)
-
-    def __exit__(self, *exc: object) -> None:
-        self._pool.shutdown(cancel_futures=True)
-        self._manager.shutdown()
-
-    def start(self, function: Function[Result], index: int, part: Part) -> Future[Result]:
-        """See _Workers."""
-        return self._pool.submit(_work_here, function, index, part, self._queue)
-
-    def result(self, future: Future[Result]) -> Result:
-        """See _Workers."""
-        return future.result()
-
-    def news(self) -> Iterator[News]:
-        """See _Workers."""
-        return _received(self._queue)
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # the processes inherit it, and share the processors
+    context = multiprocessing.get_context("spawn")
+    with context.Manager() as manager:
+        news = manager.Queue()
+        pool = ProcessPoolExecutor(capacity, mp_context=context)
+        try:
+            yield _Workers(lambda: capacity, lambda index, part: pool.submit(_work_here, function, index, part, news), Future.result, news)
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
 def _work_here(function: Function[Result], index: int, part: Part, news: Any) -> Result:
@@ -214,41 +191,31 @@ def _received(news: Any) -> Iterator[News]:
 # ---------------------------------------------------------------- Ray
 
 
-class _RayWorkers(contextlib.AbstractContextManager["_RayWorkers"]):
+@contextlib.contextmanager
+def _ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[Result]]:
     """The processors of a Ray cluster.  Ray places the tasks, and this module repeats those whose worker was lost."""
+    import ray
+    from ray.exceptions import RayError, RayTaskError
+    from ray.util.queue import Queue
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    def __init__(self, address: str) -> None:
-        import ray
-        from ray.util.queue import Queue
-        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+    try:
+        ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
+    except (ConnectionError, RuntimeError, ValueError) as exc:
+        raise InvalidInput(f"no Ray cluster answers at {address}: {exc}; `ray start --head` starts one") from exc
+    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+    news = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})  # here, it cannot get lost
+    work: Any = ray.remote(num_cpus=1, max_retries=0)(_work_there)
 
-        self._ray = ray
-        try:
-            ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
-        except (ConnectionError, RuntimeError, ValueError) as exc:
-            raise InvalidInput(f"no Ray cluster answers at {address}: {exc}; `ray start --head` starts one") from exc
-        here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-        self._queue: Any = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})  # here, it cannot get lost
-        self._work: Any = ray.remote(num_cpus=1, max_retries=0)(_work_there)
+    def capacity() -> int:  # hosts may join and leave
+        return max(1, int(ray.cluster_resources().get("CPU", 1)))
 
-    def __exit__(self, *exc: object) -> None:
-        self._ray.shutdown()
-
-    @property
-    def capacity(self) -> int:
-        """See _Workers.  Hosts may join and leave."""
-        return max(1, int(self._ray.cluster_resources().get("CPU", 1)))
-
-    def start(self, function: Function[Result], index: int, part: Part) -> Future[Result]:
-        """See _Workers."""
+    def start(index: int, part: Part) -> Future[Result]:
         files = _changed_files(part.folder, {}) if part.folder is not None else None
-        future: Future[Result] = self._work.remote(function, index, part, files, self._queue).future()
+        future: Future[Result] = work.remote(function, index, part, files, news).future()
         return future
 
-    def result(self, future: Future[Result]) -> Result:
-        """See _Workers."""
-        from ray.exceptions import RayError, RayTaskError
-
+    def result(future: Future[Result]) -> Result:
         try:
             return future.result()
         except RayTaskError as exc:
@@ -256,9 +223,10 @@ class _RayWorkers(contextlib.AbstractContextManager["_RayWorkers"]):
         except RayError as exc:
             raise PeerLost(str(exc)) from exc
 
-    def news(self) -> Iterator[News]:
-        """See _Workers."""
-        return _received(self._queue)
+    try:
+        yield _Workers(capacity, start, result, news)
+    finally:
+        ray.shutdown()
 
 
 def _work_there(function: Function[Result], index: int, part: Part, files: Files | None, news: Any) -> Result:

@@ -143,7 +143,8 @@ class Daemon:
                 stack.callback(self._recorder.close)
             stack.enter_context(self._signals())
             page = page_routes(self._supervisor, self.ready)
-            router = stack.enter_context(contextlib.closing(stack.enter_context(self._context()).router(self._config.listen)))
+            context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
+            router = stack.enter_context(contextlib.closing(context.router(self._config.listen)))
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
             self._page = http.address.replace("//0.0.0.0:", f"//{platform.node()}:") if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
@@ -155,9 +156,6 @@ class Daemon:
             self._loop(router, poller, parent)
             log.info("stopped after %s", self.metrics.totals() or "no request")
         return 0
-
-    def _context(self) -> Context:
-        return Context(str(self._config.keys or ""), self._config.insecure)
 
     # ------------------------------------------------------------ status pages
 

@@ -33,7 +33,7 @@ REFITTED = ("device_s", "edge_s", "cloud_s", "files", "overheads", "link_ranges"
 """The fields of a cost model that a learner may change."""
 
 
-class Answer(NamedTuple):
+class Reply(NamedTuple):
     """The message to the device, and its reason."""
 
     message: Decided | Refused
@@ -94,11 +94,11 @@ def check_refitted(before: CostModel, after: CostModel) -> None:
         raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
 
 
-class Question(NamedTuple):
+class Answered(NamedTuple):
     """An answered observation, with all that is needed to explain the answer."""
 
     observation: Observation
-    answer: Answer
+    answer: Reply
     loaded: LoadedPolicy
     cost_model: CostModel
     """The policy's own; during drift with the measured speeds."""
@@ -122,36 +122,26 @@ class Controller:
 
     def __init__(self, loaded: LoadedPolicy, others: Sequence[CostModel] = ()) -> None:
         """`others`: cost models of other models than the bundle's, for which the queue price decides."""
-        self._loaded = loaded
-        self._model = loaded.cost_model.model
+        self.loaded = loaded
+        self.model = loaded.cost_model.model
         self._others = {cost_model.model: QueuePrice(cost_model) for cost_model in others}
 
-    @property
-    def loaded(self) -> LoadedPolicy:
-        """Its policy."""
-        return self._loaded
-
-    @property
-    def model(self) -> str:
-        """The model for which the bundle decides."""
-        return self._model
-
-    def answer(self, observation: Observation, corrected: Policy | None = None) -> Answer:
+    def answer(self, observation: Observation, corrected: Policy | None = None) -> Reply:
         """Decide one request; by the rule `corrected` if the device has drifted.  Raises nothing for any observation."""
         with np.errstate(all="ignore"):  # values that are not finite are handled below
             return self._answer(observation, corrected)
 
-    def _answer(self, observation: Observation, corrected: Policy | None) -> Answer:
-        loaded = self._loaded
-        if observation.model != self._model:
+    def _answer(self, observation: Observation, corrected: Policy | None) -> Reply:
+        loaded = self.loaded
+        if observation.model != self.model:
             return self._foreign(observation)
         if not loaded.cost_model.fits_version(observation.version):
-            text = f"this controller decides for version {loaded.cost_model.model_version} of {self._model}, not for {observation.version}"
-            return Answer(Refused(request_id=observation.request_id, message=text), "unknown_model")
+            text = f"this controller decides for version {loaded.cost_model.model_version} of {self.model}, not for {observation.version}"
+            return Reply(Refused(request_id=observation.request_id, message=text), "unknown_model")
         expected, got = len(loaded.cost_model.difficulty), len(observation.difficulty)
         if expected not in (0, got):  # a bundle without difficulty ignores it
             text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
-            return Answer(Refused(request_id=observation.request_id, message=text), "other_difficulty")
+            return Reply(Refused(request_id=observation.request_id, message=text), "other_difficulty")
         if corrected is not None and not (observation.job is not None and observation.job.tau_due):  # the rule decides no tau
             return _fall_back(corrected, observation, "drift")
         if _is_stale(observation, loaded.max_age_s):
@@ -160,14 +150,14 @@ class Controller:
             decision = loaded.policy.decide(observation)
         except (NoDecision, ArithmeticError, ValueError):
             return _fall_back(loaded.rule, observation, "non_finite")
-        return Answer(Decided(request_id=observation.request_id, decision=decision), "policy")
+        return Reply(Decided(request_id=observation.request_id, decision=decision), "policy")
 
-    def _foreign(self, observation: Observation) -> Answer:
+    def _foreign(self, observation: Observation) -> Reply:
         rule = self._others.get(observation.model)
         if rule is not None:
             return _fall_back(rule, observation, "unknown_model")
-        text = f"this controller decides for model {self._model!r}, not for {observation.model!r}"
-        return Answer(Refused(request_id=observation.request_id, message=text), "unknown_model")
+        text = f"this controller decides for model {self.model!r}, not for {observation.model!r}"
+        return Reply(Refused(request_id=observation.request_id, message=text), "unknown_model")
 
 
 def _is_stale(observation: Observation, max_age_s: float) -> bool:
@@ -176,9 +166,9 @@ def _is_stale(observation: Observation, max_age_s: float) -> bool:
     return (edge.reachable and edge.age_s > max_age_s) or (cloud.reachable and cloud.age_s > max_age_s)
 
 
-def _fall_back(rule: Policy, observation: Observation, reason: Reason) -> Answer:
+def _fall_back(rule: Policy, observation: Observation, reason: Reason) -> Reply:
     try:
         decision = rule.decide(observation)
     except (NoDecision, ArithmeticError, ValueError) as exc:
-        return Answer(Refused(request_id=observation.request_id, message=f"{reason}, and the rule has no decision: {exc}"), "no_decision")
-    return Answer(Decided(request_id=observation.request_id, decision=decision, decided_by="fallback"), reason)
+        return Reply(Refused(request_id=observation.request_id, message=f"{reason}, and the rule has no decision: {exc}"), "no_decision")
+    return Reply(Decided(request_id=observation.request_id, decision=decision, decided_by="fallback"), reason)

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import Ended
-from drlctl.serving.controller.decisions import Question
+from drlctl.serving.controller.decisions import Answered
 
 STEP_S, SPAN_S = 2, 600
 """The figures have a point for each step, and go back so far."""
@@ -28,7 +28,7 @@ class Request(NamedTuple):
     device: str
     ended: Ended
     cost: float
-    question: Question | None
+    question: Answered | None
     """None if the controller was not asked."""
 
 
@@ -64,7 +64,7 @@ class History:
         self._points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
         self._step: list[Request] = []
 
-    def add(self, device: str, ended: Ended, cost: float, question: Question | None) -> None:
+    def add(self, device: str, ended: Ended, cost: float, question: Answered | None) -> None:
         """A request has ended."""
         request = Request(next(self._numbers), self.clock(), device, ended, cost, question)
         if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, Summary, generate_latest
 
@@ -33,8 +33,8 @@ class Metrics:
     def __init__(self, ready: Callable[[], bool]) -> None:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
-        decisions = Counter("drlctl_decisions", "Answers to requests for a decision", ("by", "reason"), registry=self.registry)
-        self._decisions = {pair: decisions.labels(*pair) for pair in REASONS}
+        self._counter = Counter("drlctl_decisions", "Answers to requests for a decision", ("by", "reason"), registry=self.registry)
+        self._decisions = {pair: self._counter.labels(*pair) for pair in REASONS}
         seconds = "Seconds from the decoded observation to the decision"
         self._seconds = Histogram("drlctl_decision_seconds", seconds, buckets=DECISION_BUCKETS_S, registry=self.registry)
         self.malformed = Counter("drlctl_malformed", "Messages that are damaged or not for a controller", registry=self.registry)
@@ -82,18 +82,10 @@ class Metrics:
 
     def totals(self) -> dict[str, int]:
         """Number of answers by `by/reason`, without those that are 0."""
-        values = {"/".join(pair): int(_value(child.collect())) for pair, child in self._decisions.items()}
-        return {name: value for name, value in values.items() if value}
+        (family,) = self._counter.collect()
+        counts = [sample for sample in family.samples if sample.name.endswith("_total") and sample.value]
+        return {"{by}/{reason}".format(**sample.labels): int(sample.value) for sample in counts}
 
     def exposition(self) -> bytes:
         """The Prometheus text format."""
         return generate_latest(self.registry)
-
-
-def _value(families: Iterable[object]) -> float:
-    """The value of a counter among its collected samples."""
-    for family in families:
-        for sample in getattr(family, "samples", ()):
-            if sample.name.endswith("_total"):
-                return float(sample.value)
-    return 0.0

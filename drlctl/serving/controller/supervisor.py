@@ -22,7 +22,7 @@ from drlctl.envs.cost.comparison import Comparison, plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import Decided, DeviceReport, Drift, Observation, Outcome
-from drlctl.serving.controller.decisions import Answer, Controller, LoadedPolicy, Question
+from drlctl.serving.controller.decisions import Answered, Controller, LoadedPolicy, Reply
 from drlctl.serving.controller.history import History
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
@@ -38,7 +38,7 @@ SILENT_S = 10.0
 
 
 @dataclass(slots=True)
-class Device:
+class ReportingDevice:
     """A device that sends reports."""
 
     name: str
@@ -62,7 +62,7 @@ class _Candidate(NamedTuple):
 
 
 class _Open(NamedTuple):
-    question: Question
+    question: Answered
     at_s: float
     candidate: _Candidate | None
     turn: int | None
@@ -86,7 +86,7 @@ class Supervisor:
         self._candidate: _Candidate | None = None
         self._open: OrderedDict[tuple[bytes, int], _Open] = OrderedDict()
         self._last_verdict = ""
-        self.devices: dict[bytes, Device] = {}
+        self.devices: dict[bytes, ReportingDevice] = {}
         self.history = History()
 
     @property
@@ -120,7 +120,7 @@ class Supervisor:
 
     # ------------------------------------------------------------ questions and reports
 
-    def answer(self, peer: bytes, observation: Observation, at_s: float, *, keep: bool = True) -> Answer:
+    def answer(self, peer: bytes, observation: Observation, at_s: float, *, keep: bool = True) -> Reply:
         """Decide one request of a device, and `keep` the question until its outcome arrives."""
         deployed, candidate, turn = self._present, self._candidate, None
         if candidate is not None and peer in candidate.deployed.watches and observation.model == deployed.controller.model:
@@ -131,7 +131,7 @@ class Supervisor:
         answer = deployed.controller.answer(observation, watch if watch is not None and watch.beyond else None)
         if watch is None or not keep:  # without a watch, the peer sends no reports
             return answer
-        question = Question(observation, answer, deployed.controller.loaded, watch.rule.cost_model)
+        question = Answered(observation, answer, deployed.controller.loaded, watch.rule.cost_model)
         self._open[peer, observation.request_id] = _Open(question, at_s, candidate, turn)
         if len(self._open) > MAX_OPEN:
             self._open.popitem(last=False)
@@ -142,7 +142,7 @@ class Supervisor:
         if peer not in self.devices and len(self.devices) >= MAX_DEVICES:
             return
         name = self.devices[peer].name if peer in self.devices else self._free_name(report.name)
-        self.devices[peer] = Device(name, report, at_s)
+        self.devices[peer] = ReportingDevice(name, report, at_s)
         asked = {ended.request_id: found for ended in report.ended if (found := self._open.pop((peer, ended.request_id), None))}
         with np.errstate(all="ignore"):  # devices may report any number
             self._compare(peer, {request_id: each.question.observation for request_id, each in asked.items()})
@@ -228,7 +228,7 @@ class Supervisor:
     def _deploy(self, loaded: LoadedPolicy) -> _Deployed:
         return _Deployed(Controller(loaded, self._others), Comparison(loaded.cost_model))
 
-    def _shadow(self, candidate: _Candidate, peer: bytes, question: Question) -> None:
+    def _shadow(self, candidate: _Candidate, peer: bytes, question: Answered) -> None:
         """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""
         given = question.answer
         if given.reason not in ("policy", "drift") or not isinstance(given.message, Decided):

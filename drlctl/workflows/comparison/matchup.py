@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -30,8 +29,7 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.serving.controller.served import served_bundle
-from drlctl.serving.fallback import save_cost_model
-from drlctl.system.cluster import NODE_ENTRY
+from drlctl.system.cluster import NODE_ENTRY, cost_model_file
 from drlctl.system.remote import RemoteNodes
 from drlctl.workflows.comparison.own_policies import import_policies
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
@@ -61,8 +59,7 @@ def live_matchup(
         bundle.check_built(load_manifest(ensure_model(scenario.model)))
         bundle.check_decides(all_decisions)
         other_hardware = bundle.manifest.provenance.hardware.differences(hardware_of(scenario, profile))
-        for line in (*bundle.other_origin(scenario.name, all_decisions), *other_hardware):
-            note(line)
+        note(*bundle.other_origin(scenario.name, all_decisions), *other_hardware)
     learned = learned_rule(bundle, scenario) if bundle is not None else None
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
@@ -70,8 +67,7 @@ def live_matchup(
     best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None else None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
     with contextlib.ExitStack() as stack:
-        cost_model = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drlctl-"))) / "cost-model.json"
-        save_cost_model(catalogue, cost_model)
+        cost_model = stack.enter_context(cost_model_file(catalogue))
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
         live: dict[str, Policy | RemotePolicy] = dict(simulated)

@@ -79,7 +79,7 @@ def how_to_go_on(run: FitRun) -> str:
     return f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it again"
 
 
-def run_jobs(job: FitJob, state: Path | None, progress: Progress) -> FitRun:
+def fit_on_running(job: FitJob, state: Path | None, progress: Progress) -> FitRun:
     """Run a job on the system that `drlctl up` has started, with its device as the only client.
 
     Raises InvalidConfig for a job that needs more clients, PeerLost if no system runs or it stops, RoundFailed if the job fails.

@@ -16,7 +16,7 @@ from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, between
 
 with needs_extra("train", "the attack network that measures privacy"):
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
@@ -98,9 +98,6 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     own, unseen = splits["train"].array, splits["test"].array
     privacy: Privacy = {}
     for number, variant in enumerate(manifest.variants):
-
-        def report(text: str, share: float, done: int = number) -> None:
-            progress(text, (done + share) / len(manifest.variants))
-
-        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, report)
+        part = between(progress, number / len(manifest.variants), (number + 1) / len(manifest.variants))
+        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
     return Attacked(unseen=unseen, privacy=privacy)

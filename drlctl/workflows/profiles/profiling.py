@@ -67,8 +67,7 @@ def scenario_of(scenario: Scenario, model: str, progress: Progress) -> Scenario:
     if model == scenario.model:
         return scenario
     chosen = for_model(scenario, model, load_manifest(ensure_model(model, progress=progress)).full_reference_s)
-    for line in stretch_notice(scenario, chosen):
-        note(line)
+    note(*stretch_notice(scenario, chosen))
     return chosen
 
 

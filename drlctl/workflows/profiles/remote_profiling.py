@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import tomli_w
@@ -17,22 +17,14 @@ from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.requests import Requests, with_real_times
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.remote import RemoteNodes, on_running_nodes
 from drlctl.workflows.profiles.profiling import measure_stages, variant_memory, with_inspections, with_memory
 
 
-class RemoteProfile(NamedTuple):
-    """A profile of running nodes, and how well the simulator matches them with it."""
-
-    profile: Profile
-    residuals: Residuals
-    agreement: list[Agreement]
-
-
-def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -> RemoteProfile:
+def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -> tuple[Profile, Residuals, list[Agreement]]:
     """Measure the model and the links, calibrate the simulator, and check it on other requests.  `scenario` is from `on_running_nodes`.
 
     Raises PeerLost or SystemFailure if a node fails meanwhile.
@@ -40,7 +32,7 @@ def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -
     replace, model_dir = msgspec.structs.replace, ensure_model(scenario.model)
     loaded = variant_memory(model_dir, progress)
     with kept_awake(scenario.evaluation.keep_awake) as awake:
-        profile = measure_stages(scenario, nodes.addresses, lambda text, share: progress(text, 0.8 * share), insecure=nodes.insecure)
+        profile = measure_stages(scenario, nodes.addresses, between(progress, 0.0, 0.8), insecure=nodes.insecure)
         with Context(insecure=nodes.insecure) as context, Session(context, nodes.addresses["device"]) as device:
             profile = with_real_times(profile, Requests(device, load_sample(model_dir, "test")), progress)
         full = profile.variants[profile.full_variant]
@@ -51,7 +43,7 @@ def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -
             progress("calibrating the simulator on real requests", 0.9)
             profile, residuals = calibrate(profile, scenario, live)
             progress("comparing the simulator with other requests", 0.95)
-            return RemoteProfile(profile, residuals, check_calibration(profile, scenario, live))
+            return profile, residuals, check_calibration(profile, scenario, live)
 
 
 def scenario_for_nodes(given: Scenario, source: Path, out: Path | None) -> tuple[Scenario, Path]:

@@ -90,5 +90,8 @@ def _with(training: Training, settings: dict[str, Any]) -> Training:
 def trials_table(trials: Sequence[FrozenTrial]) -> Grid:
     """A row for each trial."""
     names = list(trials[0].params)
-    rows = [(f"{trial.number}", f"{trial.value:.4f}", *(f"{trial.params.get(name, ''):.3g}" for name in names)) for trial in trials]
+    rows = []
+    for trial in trials:  # an earlier search in the same study may have had other settings
+        values = [f"{trial.params[name]:.3g}" if name in trial.params else "-" for name in names]
+        rows.append((f"{trial.number}", f"{trial.value:.4f}", *values))
     return Grid(header=("trial", "cost", *names), rows=tuple(rows), emphasised=0)

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
+from drlctl.runtime.files import write_json
 from drlctl.runtime.node.config import ModelSources, NodeConfig
 from drlctl.runtime.node.provision import first_model
-from drlctl.serving.fallback import queue_price_fallback, save_cost_model
+from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.node import serve
 from tests.drlctl.bundles import make_cost_model
 
@@ -18,7 +19,7 @@ from tests.drlctl.bundles import make_cost_model
 def cost_model(tmp_path: Path) -> Path:
     """The cost model of a model `other`."""
     path = tmp_path / "cost-model.json"
-    save_cost_model(make_cost_model("other"), path)
+    write_json(path, make_cost_model("other"))
     return path
 
 

@@ -18,8 +18,7 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.protocol.task import Task
-from drlctl.serving.node import LIVE_S, NodeHealth
-from drlctl.serving.node_metrics import EVENTS, NODE_METRICS, RESULTS
+from drlctl.serving.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
 from tests.drlctl.processes import ANSWER_LIMIT_S, ENVIRONMENT, page, until
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
 
@@ -123,7 +122,7 @@ def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     health.update(report)
     assert state(health) == (True, True)
     now_s = health._updated_at_s
-    monkeypatch.setattr("drlctl.serving.node.time.monotonic", lambda: now_s + LIVE_S)
+    monkeypatch.setattr("drlctl.serving.node_metrics.time.monotonic", lambda: now_s + LIVE_S)
     assert state(health) == (False, False)
 
 

@@ -6,32 +6,35 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import DataSpec, Decision, FitJob
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.cluster import node_config, published_system
+from drlctl.system.cluster import in_scenario, published_system
 from tests.runtime.node.test_process import serving
 
+FETCHING = NodeConfig(name="edge", tier="edge", models=("digits-cnn",), upstream="tcp://cloud:7000")
 PRIVATE = Scenario(name="private", workload=WorkloadConfig(max_similarity=0.0), fit=FitJob(data=DataSpec(private=True)))
 
 
 def test_models_to_fetch_need_no_folder() -> None:
     """Models can be given as folders, as names to fetch, or both."""
     scenario = load_scenario("calm")
-    fetching = node_config(scenario, "edge", models=("digits-cnn",), upstream="tcp://cloud:7000")
+    fetching = in_scenario(FETCHING, scenario)
     assert (fetching.model_dirs, fetching.models) == ((), ("digits-cnn",))
-    both = node_config(scenario, "edge", models=("digits-cnn",), model_dirs=(Path("/m"),), upstream="tcp://cloud:7000", preload=True)
+    both = in_scenario(replace(FETCHING, model_dirs=("/m",), preload=True), scenario)
     assert (both.model_dirs, both.models, both.preload) == (("/m",), ("digits-cnn",), True)
 
 
 def test_named_providers_replace_those_of_the_scenario() -> None:
     """`--provider` changes the node's own tier only."""
-    config = node_config(load_scenario("calm"), "edge", models=("digits-cnn",), upstream="tcp://cloud:7000", providers=("cuda",))
+    config = in_scenario(FETCHING, load_scenario("calm"), providers=("cuda",))
     assert config.topology.edge.provider_order == ("cuda",)
     assert config.topology.cloud.provider_order == ()
 
@@ -48,7 +51,7 @@ def check_keeps_pictures(address: str, model: Path) -> None:
 @pytest.mark.live
 def test_a_device_that_is_started_by_hand_has_the_privacy_limit(digits_model: Path) -> None:
     """It takes the limit from its scenario."""
-    with serving(node_config(PRIVATE, "device", preload=False)) as node:
+    with serving(in_scenario(NodeConfig(name="device", tier="device", preload=False), PRIVATE)) as node:
         check_keeps_pictures(node.address, digits_model)
 
 
@@ -61,7 +64,7 @@ def test_the_device_of_a_published_system_has_the_privacy_limit(digits_model: Pa
 
 def test_a_job_cannot_declare_the_private_data_of_a_node_public() -> None:
     """The node's own scenario counts."""
-    access = node_config(PRIVATE, "device", model_dirs=(Path("/m"),)).training
+    access = in_scenario(NodeConfig(name="device", tier="device", model_dirs=("/m",)), PRIVATE).training
     assert access.resolve(FitJob()) == FitJob()
     with pytest.raises(NotAllowed, match="private"):
         access.resolve(FitJob(architecture="centralised"))

@@ -9,7 +9,7 @@ import pytest
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.node.launch import Process
-from drlctl.system.restarts import LONGEST_PAUSE_S, STEADY_S, Restarts, Service
+from drlctl.system.restarts import LONGEST_PAUSE_S, STEADY_S, Restarter
 
 
 class Unsteady:
@@ -35,12 +35,12 @@ def unsteady() -> Unsteady:
 
 
 @pytest.fixture
-def restarts(unsteady: Unsteady) -> Restarts:
-    return Restarts({"edge": Service(lambda: cast(Process, unsteady), unsteady.restart)}, lambda: unsteady.now_s)
+def restarts(unsteady: Unsteady) -> Restarter:
+    return Restarter("edge", lambda: cast(Process, unsteady), unsteady.restart, lambda: unsteady.now_s)
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_pauses_grow(unsteady: Unsteady, restarts: Restarts, fails: bool) -> None:
+def test_pauses_grow(unsteady: Unsteady, restarts: Restarter, fails: bool) -> None:
     """The first restart is immediate, whether the process ends soon after its start or does not start."""
     unsteady.fails = fails
     while len(unsteady.starts_at_s) < 10:
@@ -55,7 +55,7 @@ def test_pauses_grow(unsteady: Unsteady, restarts: Restarts, fails: bool) -> Non
     assert LONGEST_PAUSE_S <= pauses_s[-1] <= LONGEST_PAUSE_S + 1.0
 
 
-def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Restarts) -> None:
+def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Restarter) -> None:
     """Earlier troubles are forgotten."""
     for _ in range(8):
         unsteady.alive = False

@@ -19,7 +19,6 @@ from drlctl.system.monitor import Watch
 from drlctl.system.state import (
     RunningState,
     find_running,
-    own_start_s,
     read_state,
     remove_state,
     restore_state,
@@ -34,9 +33,8 @@ def make_state(pid: int | None = None, started_at_s: float | None = None) -> Run
     return RunningState(
         scenario="congested",
         model="digits-cnn",
-        model_dirs=("/models/x",),
         pid=pid or os.getpid(),
-        started_at_s=started_at_s if started_at_s is not None else own_start_s(),
+        started_at_s=started_at_s if started_at_s is not None else start_s(os.getpid()),
         addresses={"device": "tcp://127.0.0.1:1"},
     )
 
@@ -71,7 +69,7 @@ def test_a_dead_process_is_not_found(tmp_path: Path) -> None:
 def test_a_recycled_pid_is_not_taken_for_the_launcher(tmp_path: Path) -> None:
     """A process with the same id but another start time does not count as the launcher."""
     path = tmp_path / "running.json"
-    path.write_bytes(msgspec.json.encode(make_state(started_at_s=own_start_s() - 1000)))
+    path.write_bytes(msgspec.json.encode(make_state(started_at_s=start_s(os.getpid()) - 1000)))
     assert read_state(path) is None
 
 

@@ -13,9 +13,9 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import PARTS, Decision, Observation
-from drlctl.serving.controller.decisions import Question
+from drlctl.serving.controller.decisions import Answered
 from drlctl.serving.controller.history import Request
-from drlctl.serving.controller.page.snapshot import Choice, Row, choice_of, decider_of, row_of
+from drlctl.serving.controller.page.snapshot import DecisionText, RequestRow, choice_of, decider_of, row_of
 
 NUM_BEST = 4
 
@@ -23,7 +23,7 @@ NUM_BEST = 4
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """Predictions for one decision."""
 
-    choice: Choice
+    choice: DecisionText
     is_chosen: bool
     parts_s: list[float]
     """On device, uplink, edge, wan and cloud."""
@@ -39,7 +39,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """One request in full."""
 
-    request: Row
+    request: RequestRow
     decider: str
     deadline_s: float
     parts_s: tuple[float, ...]
@@ -65,7 +65,7 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
     )
 
 
-def _learned_scores(question: Question, raw: RawState) -> FloatArray | None:
+def _learned_scores(question: Answered, raw: RawState) -> FloatArray | None:
     """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
     if question.loaded.bundle is not None:
         return BundlePolicy(question.loaded.bundle).scores(question.observation)
@@ -77,7 +77,7 @@ def _learned_scores(question: Question, raw: RawState) -> FloatArray | None:
     return scores
 
 
-def _candidates(question: Question, taken: Decision | None) -> list[Candidate]:
+def _candidates(question: Answered, taken: Decision | None) -> list[Candidate]:
     model = question.cost_model
     raw = RawState.from_observation(question.observation) if model.difficulty else plain_state(question.observation)
     predictor = Predictor(model)

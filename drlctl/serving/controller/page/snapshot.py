@@ -13,26 +13,26 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, Status
 from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
-from drlctl.serving.controller.supervisor import Device, Supervisor
+from drlctl.serving.controller.supervisor import ReportingDevice, Supervisor
 
 RECENT_S = 10.0
 SHOWN_REQUESTS, SHOWN_DECISIONS = 10, 6
 
 
-class Choice(msgspec.Struct, frozen=True):
+class DecisionText(msgspec.Struct, frozen=True):
     """A decision in words."""
 
     place: str
     detail: str
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class RequestRow(msgspec.Struct, frozen=True, kw_only=True):
     """A request in a list."""
 
     number: int
     at_s: float
     device: str
-    choice: Choice
+    choice: DecisionText
     status: Status
     latency_s: float
     cost: float
@@ -64,11 +64,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     devices: list[DeviceView]
     recent: Point | None
     recent_s: float
-    decisions: list[tuple[Choice, int]]
+    decisions: list[tuple[DecisionText, int]]
     deciders: list[tuple[str, int]]
     points: list[Point]
-    latest: list[Row]
-    missed: list[Row]
+    latest: list[RequestRow]
+    missed: list[RequestRow]
     events: list[Event]
     step_s: float = STEP_S
     span_s: float = SPAN_S
@@ -112,7 +112,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     )
 
 
-def _view(device: Device, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
+def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
     return DeviceView(
         name=device.name,
         emulated=device.report.emulated,
@@ -125,9 +125,9 @@ def _view(device: Device, requests: Sequence[Request], span_s: float, drift: tup
     )
 
 
-def row_of(request: Request, cost_model: CostModel) -> Row:
+def row_of(request: Request, cost_model: CostModel) -> RequestRow:
     """A request in short."""
-    return Row(
+    return RequestRow(
         number=request.number,
         at_s=request.at_s,
         device=request.device,
@@ -138,15 +138,15 @@ def row_of(request: Request, cost_model: CostModel) -> Row:
     )
 
 
-def choice_of(decision: Decision | None, cost_model: CostModel) -> Choice:
+def choice_of(decision: Decision | None, cost_model: CostModel) -> DecisionText:
     """The tiers that compute, and the rest of the decision."""
     if decision is None:
-        return Choice("no decision", "")
+        return DecisionText("no decision", "")
     if decision.model != cost_model.model or decision.exit >= len(cost_model.exit_ends):
-        return Choice(decision.model, decision.label())
+        return DecisionText(decision.model, decision.label())
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
-    return Choice(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
+    return DecisionText(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
 
 
 def decider_of(request: Request) -> str:

@@ -18,7 +18,7 @@ from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.http_status import HttpStatus
-from drlctl.serving.node import NodeHealth
+from drlctl.serving.node_metrics import NodeHealth
 from drlctl.workflows.comparison.own_policies import served_policy
 from tests.drlctl.processes import page
 from tests.drlctl.serving.world import device_of, make_pair, supervised, true_model

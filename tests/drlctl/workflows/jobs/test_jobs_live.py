@@ -25,8 +25,8 @@ from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.monitor import Watch
-from drlctl.system.state import RunningState, own_start_s, write_state
-from drlctl.workflows.jobs.fitting import run_jobs
+from drlctl.system.state import RunningState, start_s, write_state
+from drlctl.workflows.jobs.fitting import fit_on_running
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
 
@@ -60,9 +60,7 @@ def nodes(running: RunningNodes) -> RunningNodes:
 
 def published(nodes: RunningNodes) -> RunningState:
     """The state by which other commands find the nodes."""
-    return RunningState(
-        scenario="calm", model="digits-cnn", model_dirs=(), pid=os.getpid(), started_at_s=own_start_s(), addresses=nodes.addresses
-    )
+    return RunningState(scenario="calm", model="digits-cnn", pid=os.getpid(), started_at_s=start_s(os.getpid()), addresses=nodes.addresses)
 
 
 @pytest.mark.slow
@@ -112,13 +110,13 @@ def test_a_job_on_a_running_system_leaves_its_nodes_free(nodes: RunningNodes, tm
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        run_jobs(JOB, tmp_path / "running.json", interrupt)
+        fit_on_running(JOB, tmp_path / "running.json", interrupt)
     with pytest.raises(InvalidInput, match="may not build the network 'nowhere:nothing'"):
-        run_jobs(msgspec.structs.replace(JOB, network=NetworkSpec(factory="nowhere:nothing")), tmp_path / "running.json", interrupt)
-    run = run_jobs(msgspec.structs.replace(JOB, rounds=2), tmp_path / "running.json", lambda text, share: None)
+        fit_on_running(msgspec.structs.replace(JOB, network=NetworkSpec(factory="nowhere:nothing")), tmp_path / "running.json", interrupt)
+    run = fit_on_running(msgspec.structs.replace(JOB, rounds=2), tmp_path / "running.json", lambda text, share: None)
     assert [(job.name, job.rounds) for job in run.jobs] == [("one", 2)]
     with pytest.raises(InvalidConfig, match="one device, which is the only client"):
-        run_jobs(FitJob(secure_aggregation=True), tmp_path / "running.json", interrupt)
+        fit_on_running(FitJob(secure_aggregation=True), tmp_path / "running.json", interrupt)
 
 
 @pytest.mark.slow
