@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -18,8 +17,7 @@ from drlctl.agents.training.algorithms import scorer_of
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, RunFolder
 from drlctl.agents.tuning.held_out import Chooser, HeldOut, is_clearly_less
 from drlctl.envs.features.encoder import Features
-
-Progress = Callable[[CurvePoint], None]
+from drlctl.runtime.progress import Progress
 
 
 class TrainingPhase(NamedTuple):
@@ -45,7 +43,7 @@ class EvalCallback(BaseCallback):
         folder: RunFolder,
         phase: TrainingPhase,
         num_evaluations: int,
-        progress: Progress | None,
+        progress: Progress,
     ) -> None:
         """`manifest.scores` are those of the reference policies."""
         super().__init__()
@@ -109,8 +107,8 @@ class EvalCallback(BaseCallback):
         self.logger.record("evaluation/learned_cost", point.learned_cost)
         self.logger.record("evaluation/rule_cost", point.rule_cost)
         self.logger.dump(point.timesteps)
-        if self._progress is not None:
-            self._progress(point)
+        text = f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price {point.rule_cost:.4f}"
+        self._progress(text, min(1.0, point.timesteps / self._manifest.provenance.timesteps))
 
     def _evaluate(self) -> CurvePoint:
         learned = {self.phase.prefix + name: array for name, array in scorer_of(self.model).arrays().items()}

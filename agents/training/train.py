@@ -21,7 +21,7 @@ from drlctl.agents.learned.hardware import hardware_of
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
-from drlctl.agents.training.eval_callback import EvalCallback, Progress, TrainingPhase, network_chooser
+from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, network_chooser
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunFolder, RunRequest
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
@@ -39,8 +39,9 @@ from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress, silent
 
-__all__ = ["CurvePoint", "Progress", "TrainResult", "train"]
+__all__ = ["CurvePoint", "TrainResult", "train"]
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the vectorised and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
@@ -73,7 +74,7 @@ def train(
     timesteps: int | None = None,
     num_envs: int | None = None,
     out_dir: Path,
-    progress: Progress | None = None,
+    progress: Progress = silent,
     config: PPOConfig | DQNConfig | None = None,
     decisions: tuple[Decision, ...] | None = None,
     num_evaluations: int = 10,

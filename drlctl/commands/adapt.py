@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -40,9 +42,6 @@ def command(
     tests it in the shadow and on real requests, and keeps it unless it costs more.  The learner has the lowest priority, and runs
     until Ctrl-C or SIGTERM.
     """
-    import os
-    import time
-
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.console.exit_codes import Terminated
     from drlctl.envs.scenario import load_scenario

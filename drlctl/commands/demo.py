@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -31,8 +32,6 @@ def command(
     episodes compare it with the heuristics.  A short live run of the best three policies checks the simulator.  Exit code 1 if a live
     episode failed.
     """
-    import shlex
-
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import zipfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
 from drlctl.commands.options import InsecureOption, JsonOption, StateOption
@@ -67,8 +70,6 @@ def command(
 
     Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
     """
-    import msgspec
-
     from drlctl.system.client import Client
 
     with Client(address, state, insecure) as client:
@@ -87,8 +88,6 @@ def command(
 
 def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
     """Write a file as numpy.savez does, whose keywords cannot have every name."""
-    import zipfile
-
     import numpy as np
 
     with zipfile.ZipFile(path, "w") as archive:
@@ -99,8 +98,6 @@ def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
 
 def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
     """Wait for the outcomes or for Ctrl-C, and print their figures."""
-    import contextlib
-
     import numpy as np
 
     latencies_s, number = [], 0

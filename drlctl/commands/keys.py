@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 
@@ -17,7 +18,19 @@ ROLES = (
     " edge: get the requests of this device, or the service of this edge. operator: run `drlctl move`."
 )
 FolderOption = Annotated[Path | None, typer.Option("--keys", help="Folder of the keys [default: $DRLCTL_KEYS or ~/.config/drlctl/keys].")]
-RoleName = Literal["client", "peer", "controller", "trainer", "learner", "edge", "operator"]
+
+
+class RoleName(StrEnum):
+    """What the holder of a key may do."""
+
+    CLIENT = "client"
+    PEER = "peer"
+    CONTROLLER = "controller"
+    TRAINER = "trainer"
+    LEARNER = "learner"
+    EDGE = "edge"
+    OPERATOR = "operator"
+
 
 app = typer.Typer(help="Make keys, and choose who may connect.", no_args_is_help=True)
 
@@ -66,7 +79,7 @@ def allow_command(
     """Let the holder of a key connect.  Running nodes and controllers notice it at once."""
     from drlctl.runtime.keys.keyring import allow, keys_dir
 
-    allow(keys or keys_dir(), name, key, tuple(role), scenario)
+    allow(keys or keys_dir(), name, key, tuple(each.value for each in role), scenario)
 
 
 @app.command("revoke")

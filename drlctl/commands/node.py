@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption
 from drlctl.console.completion import complete_model, complete_scenario
+
+if TYPE_CHECKING:
+    from drlctl.serving.http_status import PagesConfig
 
 
 def command(
@@ -121,7 +124,6 @@ def command(
     from drlctl.runtime.node.config import NodeConfig
     from drlctl.runtime.training.access import TrainingAccess
     from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.http_status import PagesConfig
     from drlctl.serving.node import serve
     from drlctl.system.cluster import in_scenario
 
@@ -129,10 +131,7 @@ def command(
         if tier != "device":
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
-    pages = None
-    if http:
-        page_keys = find_keys(keys, insecure, listen, f"http://{http}")
-        pages = PagesConfig(address=http, keys=page_keys, certificate=certificate, insecure=insecure)
+    pages = _pages(http, listen, certificate, keys, insecure) if http else None
     chosen = load_scenario(scenario, allow_network or (), settings=settings)
     given = NodeConfig(
         name=name or tier,
@@ -161,6 +160,14 @@ def command(
 
     with closing(Traces(traces, config.name, max_traces)) as sender:
         raise typer.Exit(serve(config, pages, sender.add))
+
+
+def _pages(http: str, listen: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:
+    from drlctl.runtime.transport.sockets import find_keys
+    from drlctl.serving.http_status import PagesConfig
+
+    keys = find_keys(keys, insecure, listen, f"http://{http}")
+    return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
 
 
 def _named_paths(options: Iterable[str]) -> dict[str, str]:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import sys
+import time
+from collections import deque
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
@@ -35,8 +39,6 @@ def command(
     That is its nodes, links, queues, models, decisions and controller.  The first lines say what does not work, and then the exit code
     is 1.  With --json and --watch, each line is a JSON value.
     """
-    from contextlib import closing, suppress
-
     from drlctl.runtime.transport.sockets import Context
     from drlctl.system.state import find_running, state_path
     from drlctl.system.status import Questions
@@ -62,10 +64,6 @@ def command(
 
 def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
     """Print a status every `PERIOD_S`, on a terminal in place of the last one."""
-    import io
-    import time
-    from collections import deque
-
     from drlctl.system.status import recent
     from drlctl.system.status_screen import print_status
 

@@ -33,9 +33,6 @@ def command(
     profile: ProfileOption = None,
     algo: Annotated[Literal["ppo", "dqn"], typer.Option(help="Learning algorithm.")] = "ppo",
     n_timesteps: TimestepsOption = None,
-    n_envs: Annotated[
-        int | None, typer.Option("--n-envs", min=1, help="Number of environments simulated at once [default: the scenario's].")
-    ] = None,
     settings: SetOption = None,
     seed: SeedOption = 0,
     seeds: Annotated[int, typer.Option("--seeds", min=1, help="Train this many policies, with the seeds from --seed on.")] = 1,
@@ -99,7 +96,6 @@ def command(
         algo=algo,
         seed=seed,
         timesteps=n_timesteps,
-        num_envs=n_envs,
         config=config,
         tensorboard=tensorboard,
     )
@@ -130,7 +126,7 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
 def _search(training: Training, num_trials: int, storage: str, out: Path, ray: str, source: str, *, as_json: bool) -> None:
     """Run trials, and print the best.  `source` is the scenario with its settings, for the next command."""
     from drlctl.experiments.output.terminal import print_grid
-    from drlctl.workflows.training.tuning import open_study, trials_table, tune
+    from drlctl.workflows.training.tuning import open_study, settings_of, trials_table, tune
 
     out.mkdir(parents=True, exist_ok=True)
     name = f"{training.scenario.name}-{training.scenario.model}-{training.algo}"
@@ -139,7 +135,7 @@ def _search(training: Training, num_trials: int, storage: str, out: Path, ray: s
     note(f"study {name} in {address}, which has {len(study.trials)} trials")
     with ProgressLine() as progress:
         found = tune(study, training, num_trials, out / name, fixed=list(training.scenario.training.settings), ray=ray, progress=progress)
-    best = [f"training.settings.{setting}={value:.4g}" for setting, value in found[0].params.items()]
+    best = settings_of(found[0])
     if as_json:
         print_json({"storage": address, "study": name, "cost": found[0].value, "settings": best, "trials": len(found)})
         return

@@ -32,8 +32,6 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
 
     addresses: dict[str, str]
     """By tier."""
-    reports: dict[str, StatusReport]
-    """By tier."""
     insecure: bool
     notices: tuple[str, ...]
     """What a reader of results from these nodes must know, a line each."""
@@ -94,7 +92,7 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
                     raise InvalidInput(f"requests of the device do not reach the {tier} at {found[tier]}; give the one that it uses")
                 if profile is None:
                     session.measure(manifest.model, variant, 0, 1, None, repeats=1)
-    return RemoteNodes(addresses=found, reports=reports, insecure=insecure, notices=tuple(notices))
+    return RemoteNodes(addresses=found, insecure=insecure, notices=tuple(notices))
 
 
 def check_versions(own: Manifest, device: StatusReport) -> None:

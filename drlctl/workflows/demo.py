@@ -37,7 +37,6 @@ from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
-from drlctl.workflows.training.progress import training_progress
 
 NUM_STEPS = 6
 NUM_EPISODES = {"vectorised": 500, "event-driven": 50}
@@ -154,7 +153,7 @@ def learn_and_simulate(
             scenario = with_queue_factors(scenario, profile)
             rules = SimulatedPart(scenario=for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
             of_rules = pool.submit(simulate_part, rules)
-            trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=training_progress(line, timesteps))
+            trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=line)
         with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
             learned = msgspec.structs.replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
             simulated = simulate_parts([learned], done=[(rules, of_rules.result())], progress=line)

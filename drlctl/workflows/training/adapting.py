@@ -18,7 +18,6 @@ from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
-from drlctl.envs.simulation.supported import training_steps
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
@@ -26,7 +25,6 @@ from drlctl.runtime.topology import Topology
 from drlctl.serving.controller.decisions import check_refitted
 from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorded
 from drlctl.workflows.profiles.refit import refit
-from drlctl.workflows.training.progress import training_progress
 
 DRIFT_SHARE = 0.8
 """Share of the recent requests that must have met drift.  Then the change has lasted, and their medians describe the new state."""
@@ -91,19 +89,19 @@ class Learner:
         decisions = bundle.manifest.cost_model.decisions
         progress("fitting the simulator", 0.0)
         scenario, profile = fitted = refit(before, _of_busiest(requests))
-        timesteps, self._seed = self._timesteps or training_steps(scenario), self._seed + 1
+        self._seed += 1
         with tempfile.TemporaryDirectory(prefix="drlctl-") as scratch:
             result = train(
                 with_queue_factors(scenario, profile, decisions),
                 profile,
                 algo=bundle.manifest.algorithm,
                 seed=self._seed,
-                timesteps=timesteps,
+                timesteps=self._timesteps,
                 decisions=decisions,
                 start=bundle.weights,
                 num_evaluations=4,
                 out_dir=Path(scratch),
-                progress=training_progress(progress, timesteps),
+                progress=progress,
             )
         trained = _with_measured_links(result.bundle, self._known[first][0].scenario.topology)
         candidate = save_bundle(trained, self._folder / CANDIDATE_NAME, self._key)

@@ -11,12 +11,10 @@ from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import training_steps
 from drlctl.experiments.output.report import Grid
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
-from drlctl.workflows.training.progress import training_progress
 
 
 class Training(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +25,6 @@ class Training(msgspec.Struct, frozen=True, kw_only=True):
     algo: Algorithm = "ppo"
     seed: int = 0
     timesteps: int | None = None
-    num_envs: int | None = None
     config: PPOConfig | DQNConfig | None = None
     tensorboard: bool = False
 
@@ -59,10 +56,9 @@ def train_part(part: Part, progress: Progress) -> Trained:
         algo=training.algo,
         seed=training.seed,
         timesteps=training.timesteps,
-        num_envs=training.num_envs,
         config=training.config,
         out_dir=folder,
-        progress=training_progress(progress, training.timesteps or training_steps(training.scenario)),
+        progress=progress,
         resume=True,
         tensorboard=training.tensorboard,
     )

@@ -87,6 +87,11 @@ def _with(training: Training, settings: dict[str, Any]) -> Training:
     return msgspec.structs.replace(training, config=msgspec.structs.replace(training.config, **settings))
 
 
+def settings_of(trial: FrozenTrial) -> list[str]:
+    """The trial's settings as `--set` takes them.  Whole numbers keep all digits, because 1.6e+04 is no integer there."""
+    return [f"training.settings.{name}={value:{'d' if isinstance(value, int) else '.4g'}}" for name, value in trial.params.items()]
+
+
 def trials_table(trials: Sequence[FrozenTrial]) -> Grid:
     """A row for each trial."""
     names = list(trials[0].params)

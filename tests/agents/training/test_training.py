@@ -49,14 +49,15 @@ class Run(NamedTuple):
     algo: Algorithm
     folder: Path
     result: TrainResult
-    seen: list[CurvePoint]
+    shares: list[float]
 
 
 @pytest.fixture(scope="module", params=["ppo", "dqn"])
 def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Run:
     """A short run of each algorithm, shared by the tests that do not change it."""
-    folder, seen = tmp_path_factory.mktemp("run") / request.param, list[CurvePoint]()
-    return Run(request.param, folder, _train(folder, request.param, progress=seen.append), seen)
+    folder = tmp_path_factory.mktemp("run") / request.param
+    shares: list[float] = []
+    return Run(request.param, folder, _train(folder, request.param, progress=lambda _, share: shares.append(share)), shares)
 
 
 @pytest.mark.slow
@@ -73,10 +74,11 @@ def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
 
 
 def test_the_curve_is_on_disk_as_it_was_reported(run: Run) -> None:
-    """The curve is the same on disk, in the result and in the calls of `progress`."""
+    """The curve is the same on disk and in the result, and `progress` is called for each point."""
     lines = (run.folder / CURVE_NAME).read_bytes().splitlines()
-    assert [msgspec.json.decode(line, type=CurvePoint) for line in lines] == list(run.result.curve) == run.seen
-    assert [point.timesteps for point in run.seen] == [0, 256, 512]
+    assert [msgspec.json.decode(line, type=CurvePoint) for line in lines] == list(run.result.curve)
+    assert [point.timesteps for point in run.result.curve] == [0, 256, 512]
+    assert run.shares == [0.0, 0.5, 1.0]
 
 
 def _held_out() -> HeldOut:
@@ -166,8 +168,8 @@ class Crash(Exception):
 def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     """A resumed run continues from the last checkpoint, without missing or repeated evaluations."""
 
-    def crash_at_256(point: CurvePoint) -> None:
-        if point.timesteps == 256:
+    def crash_at_256(step: str, share: float) -> None:
+        if step.startswith("256 decisions"):
             raise Crash
 
     with pytest.raises(Crash):

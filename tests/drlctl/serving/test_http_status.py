@@ -154,3 +154,14 @@ def test_other_hosts_need_a_certificate_and_keys(tmp_path: Path, certificate: Pa
         config(keys=tmp_path)
     config(keys=tmp_path, certificate=certificate)
     config(insecure=True)
+
+
+def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There, the socket cannot even be created."""
+
+    def refuse(*_: object) -> None:
+        raise OSError("Address family not supported by protocol")
+
+    monkeypatch.setattr("socket.socket.__init__", refuse)
+    with pytest.raises(InvalidConfig, match="not supported by protocol; choose another --http"):
+        HttpStatus("[::1]:0", Healthy())

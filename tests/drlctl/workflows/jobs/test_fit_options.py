@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.commands.fit_options import SENSOR_NETWORK, as_settings, load_job_scenario
+from drlctl.commands.fit_options import SENSOR_NETWORK, as_settings, load_job_scenario, refuse_between
 from tests.drlctl.conftest import RunHere
 
 SPLIT = """
@@ -72,3 +72,7 @@ def test_a_study_refuses_the_keys_that_it_varies(run_here: RunHere, tmp_path: Pa
     done = run_here("study", "fit", "--set=fit.cut=1", "--set=fit.air.snr_db=2", cwd=tmp_path)
     assert done.returncode == 2
     assert "leave out fit.cut, fit.air.snr_db" in " ".join(done.stderr.split())
+
+
+def test_a_resumed_run_takes_the_options_for_output() -> None:
+    refuse_between({"resume", "wide", "as_json"}, ())

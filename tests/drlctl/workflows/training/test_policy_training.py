@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
-from drlctl.envs.scenario import load_scenario
+from drlctl.envs.scenario import load_scenario, with_settings
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.progress import silent
 from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, seeds_table, train_seeds
@@ -18,7 +18,8 @@ from tests.envs.profiles import make_profile
 
 def _training(timesteps: int = 128) -> Training:
     scenario, config = short_scenario(20), PPOConfig(n_steps=8, batch_size=64, n_epochs=1)
-    return Training(scenario=scenario, profile=make_profile(scenario), timesteps=timesteps, num_envs=8, config=config)
+    scenario = with_settings(scenario, ["training.num_envs=8"])
+    return Training(scenario=scenario, profile=make_profile(scenario), timesteps=timesteps, config=config)
 
 
 @pytest.mark.slow
@@ -78,3 +79,18 @@ def test_a_study_goes_on_where_it_ended(tmp_path: Path, monkeypatch: pytest.Monk
     assert len(trials_table(found).rows) == 2
     with pytest.raises(InvalidInput, match="storage"):
         open_study("nothing://here", "test", seed=0)
+
+
+def test_trials_with_other_settings_are_printed_and_can_be_repeated() -> None:
+    """The table has a gap for a setting that a trial lacks, and `--set` accepts the settings of a trial."""
+    optuna = pytest.importorskip("optuna", reason="needs the extra `tune`, which .ci/run installs")
+    from drlctl.workflows.training.tuning import search_space, settings_of, trials_table
+
+    space = search_space("dqn", ())
+    trials = [
+        optuna.trial.create_trial(params=params, distributions={name: space[name] for name in params}, value=1.0)
+        for params in ({"target_update_interval": 16000, "gamma": 0.9}, {"gamma": 0.95})
+    ]
+    assert trials_table(trials).rows[1][2:] == ("-", "0.95")
+    settings = load_scenario("calm", settings=settings_of(trials[0])).training.settings
+    assert config_of("dqn", settings) == DQNConfig(target_update_interval=16000, gamma=0.9)
