@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.models.learn.trained_network import examples_of
+from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.profiling.profile import load_profile, save_profile
