@@ -7,8 +7,7 @@ A trainer has a node's networks and data, and its answer to `Prepare` as `prepar
 from __future__ import annotations
 
 from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare
 from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
 from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
 from drlctl.runtime.training.gossip.trainer import ObserverTrainer, PeerTrainer

@@ -24,8 +24,7 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
-from drlctl.runtime.training.common.steps import STEP
-from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import STEP, Forget, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,

@@ -77,12 +77,12 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 def find_all(summaries: Sequence[LevelSummary]) -> tuple[Finding, ...]:
     """The conclusions on every claim, for training and for inference; `summaries` start at the lowest level."""
     keys = [summary.key for summary in summaries]
-    return tuple(find(claim, part, keys, values_of(summaries, part, claim.quantity)) for claim in CLAIMS for part in PARTS)
+    return tuple(find(claim, part, keys, _values(summaries, part, claim.quantity)) for claim in CLAIMS for part in PARTS)
 
 
-def values_of(summaries: Sequence[LevelSummary], part: Part, quantity: str) -> list[float]:
-    """A field of `Measures` at each level; 0 where it is not known."""
-    return [float(getattr(getattr(summary, part), quantity) or 0.0) for summary in summaries]
+def _values(summaries: Sequence[LevelSummary], part: Part, quantity: str) -> list[float]:
+    """A field of `Measures` at each level."""
+    return [float(getattr(getattr(summary, part), quantity)) for summary in summaries]
 
 
 def find(claim: Claim, part: Part, keys: Sequence[str], values: Sequence[float]) -> Finding:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.output.report import Facts, Grid, Report, Section, Sheet, Text
 from drlctl.experiments.studies.levels.claims import (
     CLAIMS,
     COUNT_TOLERANCE,
@@ -20,9 +19,6 @@ from drlctl.experiments.studies.levels.claims import (
 )
 from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
 from drlctl.experiments.studies.levels.scale import LEVELS
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 COLUMNS = {
     "offloaded": "offloaded_bytes",
@@ -47,7 +43,6 @@ TOLERANCES = (
     f"Findings ignore changes within {TIME_TOLERANCE['training']:.0%} in training and {TIME_TOLERANCE['inference']:.0%} at inference,"
     f" and within {COUNT_TOLERANCE:.0%} for counts."
 )
-CAPTION = "The measurements of each level; C is the cloud. Hatched bars changed against the claim, compared with the level before."
 
 
 class LevelsRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,14 +60,7 @@ class LevelsRun(msgspec.Struct, frozen=True, kw_only=True):
 
 def level_report(run: LevelsRun) -> Report:
     """The report of a run."""
-
-    def draw() -> Figure:
-        from drlctl.experiments.studies.levels.figures import level_bars
-
-        return level_bars(run.levels, run.findings)
-
     verdict = Text([overall(run.findings)], "headline")
-    plot = Plot(name="levels", title="Levels", caption=CAPTION, draw=draw)
     return Report(
         "Levels of edge intelligence",
         [
@@ -83,7 +71,6 @@ def level_report(run: LevelsRun) -> Report:
             Section("Claims about higher levels", [Text([TOLERANCES], "soft"), *(_claim(claim.words, run.findings) for claim in CLAIMS)]),
             Section("", [verdict], only="terminal"),
             Section("Notes", [Text(run.notes, "list")]),
-            Section("", [plot]),
         ],
     )
 

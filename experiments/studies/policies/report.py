@@ -22,7 +22,7 @@ from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.tables import gap_grid, job_grid, policies_grid
 from drlctl.experiments.studies.policies.verdict import verdict_blocks
 
-FIRST_PLOTS = ("cost", "saving", "load")
+FIRST_PLOTS = ("cost", "load")
 """The figures above the table of all policies."""
 MAX_LOSSES = 3
 """The terminal shows at most so many points against the learned policy."""

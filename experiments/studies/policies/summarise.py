@@ -21,9 +21,16 @@ from drlctl.experiments.results.stats import mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.placement import choice
 from drlctl.experiments.running.sim_to_live import SimToLive
-from drlctl.experiments.studies.policies.job_summary import job_summary
 from drlctl.experiments.studies.policies.load import compare_by_load
-from drlctl.experiments.studies.policies.summary import Comparison, DecisionShare, PolicySummary, Simulator, Summary, heuristics_among
+from drlctl.experiments.studies.policies.summary import (
+    Comparison,
+    DecisionShare,
+    JobSummary,
+    PolicySummary,
+    Simulator,
+    Summary,
+    heuristics_among,
+)
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown, Decision
 
@@ -132,7 +139,21 @@ def _with_details(policy: PolicySummary, arm: Results, records: Sequence[Record]
         decisions=_decision_shares(records),
         host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
         episodes_repeated=len({record.seed for record in records if record.attempts > 1}),
-        job=job_summary(records),
+        job=_job_summary(records),
+    )
+
+
+def _job_summary(records: Sequence[Record]) -> JobSummary | None:
+    """Summarise the jobs in the records of one policy; None without a training job."""
+    reports = {record.seed: record.job for record in records if record.job is not None}.values()
+    if not reports:
+        return None
+    num_rounds = sum(report.num_rounds for report in reports)
+    return JobSummary(
+        loss_drop_mean=fmean(report.loss_drop for report in reports),
+        final_loss_mean=fmean(report.final_loss for report in reports),
+        rounds_mean=num_rounds / len(reports),
+        steps_per_round=sum(report.num_steps for report in reports) / max(num_rounds, 1),
     )
 
 

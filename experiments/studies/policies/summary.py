@@ -13,7 +13,6 @@ from drlctl.experiments.results.metrics import Figures
 from drlctl.experiments.results.records import SystemKind
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
-from drlctl.experiments.studies.policies.job_summary import JobSummary
 from drlctl.experiments.studies.policies.load import LoadRow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
@@ -34,6 +33,18 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
     exit: int
     fraction: float
     """Of the requests that the policy decided."""
+
+
+class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The training jobs beside one policy.  The objective of an episode is minus the summed cost of its requests."""
+
+    loss_drop_mean: float
+    """First loss minus last loss of an episode."""
+    final_loss_mean: float
+    rounds_mean: float
+    """Aggregations in an episode."""
+    steps_per_round: float
+    """Mean number of local steps per round (tau)."""
 
 
 class PolicySummary(Figures, frozen=True, kw_only=True):

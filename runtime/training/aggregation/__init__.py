@@ -18,7 +18,7 @@ from drlctl.runtime.training.aggregation.rules import (
     values_of,
     weighted_mean,
 )
-from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, Plain, ServerOptimiser, ServerState
+from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, ServerOptimiser, ServerState
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 
 
@@ -29,7 +29,7 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     rule: AggregationRule
-    optimiser: ServerOptimiser = Plain()
+    optimiser: ServerOptimiser = ServerOptimiser()
     robust: bool = False
     """Whether honest updates bound the result as long as attackers are a minority."""
 

@@ -10,8 +10,6 @@ The combined update d takes the place of a negative gradient. Moments are float6
 
 from __future__ import annotations
 
-from typing import Protocol
-
 import msgspec
 import numpy as np
 
@@ -27,39 +25,28 @@ ADAM_LEARNING_RATE = 0.01
 ADAPTIVITY = 1e-3
 """tau of FedAdam. A larger value makes steps less adaptive. The paper finds that 1e-3 works well across tasks."""
 
-# ----------------------------------------------------------------
-# The state of a server optimiser, and its format in a checkpoint.
-
-
-def _empty() -> np.ndarray:
-    return np.zeros(0)
+_UNUSED = np.zeros(0)
 
 
 class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a server optimiser between rounds. Moments that it does not use are empty."""
 
-    num_rounds: int = 0
-    first_moment: np.ndarray = msgspec.field(default_factory=_empty)
+    first_moment: np.ndarray = _UNUSED
     """Float64 [P] or [0]."""
-    second_moment: np.ndarray = msgspec.field(default_factory=_empty)
+    second_moment: np.ndarray = _UNUSED
     """Float64 [P] or [0]."""
 
 
 class _Checkpoint(msgspec.Struct, frozen=True, kw_only=True, tag="ServerState"):
-    num_rounds: int
     first_moment: bytes
     second_moment: bytes
 
 
 def encode_state(state: ServerState) -> bytes:
     """MessagePack with the moments as little-endian float64."""
-    return msgspec.msgpack.encode(
-        _Checkpoint(
-            num_rounds=state.num_rounds,
-            first_moment=state.first_moment.astype("<f8").tobytes(),
-            second_moment=state.second_moment.astype("<f8").tobytes(),
-        )
-    )
+    first = state.first_moment.astype("<f8").tobytes()
+    second = state.second_moment.astype("<f8").tobytes()
+    return msgspec.msgpack.encode(_Checkpoint(first_moment=first, second_moment=second))
 
 
 def _moment(raw: bytes, expected: np.ndarray) -> np.ndarray:
@@ -77,65 +64,48 @@ def decode_state(blob: bytes, like: ServerState) -> ServerState:
         checkpoint = msgspec.msgpack.decode(blob, type=_Checkpoint)
     except msgspec.MsgspecError as exc:
         raise MalformedMessage(f"not a server state: {exc}") from exc
-    if checkpoint.num_rounds < 0:
-        raise MalformedMessage(f"server state counts {checkpoint.num_rounds} rounds; expected >= 0")
     return ServerState(
-        num_rounds=checkpoint.num_rounds,
         first_moment=_moment(checkpoint.first_moment, like.first_moment),
         second_moment=_moment(checkpoint.second_moment, like.second_moment),
     )
 
 
-class ServerOptimiser(Protocol):
-    """Applies combined updates. The caller keeps its state."""
+class ServerOptimiser:
+    """Adds the combined update as it is. Subclasses have moments, which the caller keeps."""
 
     def start(self, num_parameters: int) -> ServerState:
         """The state before the first round of a model of P parameters."""
-        ...
-
-    def apply(self, weights: Vector, combined: Vector, state: ServerState) -> tuple[Vector, ServerState]:
-        """New weights, float32 [P], and the state for the next round. The inputs are unchanged."""
-        ...
-
-
-class Plain(msgspec.Struct, frozen=True, kw_only=True):
-    """Adds the combined update. The state has only the number of rounds."""
-
-    def start(self, num_parameters: int) -> ServerState:
-        """No moments."""
         return ServerState()
 
     def apply(self, weights: Vector, combined: Vector, state: ServerState) -> tuple[Vector, ServerState]:
-        """w + d."""
-        moved = weights.astype(np.float64) + combined.astype(np.float64)
-        return moved.astype(np.float32), ServerState(num_rounds=state.num_rounds + 1)
+        """New weights, float32 [P], and the state for the next round. The inputs are unchanged."""
+        step, after = self._step(combined.astype(np.float64), state)
+        return (weights.astype(np.float64) + step).astype(np.float32), after
+
+    def _step(self, combined: np.ndarray, state: ServerState) -> tuple[np.ndarray, ServerState]:
+        return combined, state
 
 
-class Momentum(msgspec.Struct, frozen=True, kw_only=True):
+class Momentum(ServerOptimiser):
     """Heavy-ball momentum on the server (FedAvgM)."""
 
     def start(self, num_parameters: int) -> ServerState:
         """A first moment of zeros."""
         return ServerState(first_moment=np.zeros(num_parameters))
 
-    def apply(self, weights: Vector, combined: Vector, state: ServerState) -> tuple[Vector, ServerState]:
-        """m = b1 m + d;  w + m."""
-        first = MOMENTUM * state.first_moment + combined.astype(np.float64)
-        moved = weights.astype(np.float64) + first
-        return moved.astype(np.float32), ServerState(num_rounds=state.num_rounds + 1, first_moment=first)
+    def _step(self, combined: np.ndarray, state: ServerState) -> tuple[np.ndarray, ServerState]:
+        first = MOMENTUM * state.first_moment + combined
+        return first, ServerState(first_moment=first)
 
 
-class Adam(msgspec.Struct, frozen=True, kw_only=True):
+class Adam(ServerOptimiser):
     """Adaptive server steps (FedAdam)."""
 
     def start(self, num_parameters: int) -> ServerState:
         """First moment 0, second moment tau^2 (Algorithm 2 requires v >= tau^2)."""
         return ServerState(first_moment=np.zeros(num_parameters), second_moment=np.full(num_parameters, ADAPTIVITY**2))
 
-    def apply(self, weights: Vector, combined: Vector, state: ServerState) -> tuple[Vector, ServerState]:
-        """One step of Algorithm 2."""
-        step = combined.astype(np.float64)
-        first = MOMENTUM * state.first_moment + (1.0 - MOMENTUM) * step
-        second = SECOND_DECAY * state.second_moment + (1.0 - SECOND_DECAY) * np.square(step)
-        moved = weights.astype(np.float64) + ADAM_LEARNING_RATE * first / (np.sqrt(second) + ADAPTIVITY)
-        return moved.astype(np.float32), ServerState(num_rounds=state.num_rounds + 1, first_moment=first, second_moment=second)
+    def _step(self, combined: np.ndarray, state: ServerState) -> tuple[np.ndarray, ServerState]:
+        first = MOMENTUM * state.first_moment + (1.0 - MOMENTUM) * combined
+        second = SECOND_DECAY * state.second_moment + (1.0 - SECOND_DECAY) * np.square(combined)
+        return ADAM_LEARNING_RATE * first / (np.sqrt(second) + ADAPTIVITY), ServerState(first_moment=first, second_moment=second)

@@ -21,8 +21,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import cannot_resume, resumed, save_checkpoint
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 

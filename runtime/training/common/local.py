@@ -28,7 +28,7 @@ from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
-from drlctl.runtime.training.common.steps import GRADIENT, STEP
+from drlctl.runtime.training.common.tasks import GRADIENT, STEP
 from drlctl.runtime.training.data.job import load_job_data
 
 # ----------------------------------------------------------------
@@ -132,7 +132,7 @@ class LocalTrainer:
         """Take `num_steps` steps from the global weights float32 [n]. With `compare`, also measure `statistics`, at the cost of one
         gradient.
 
-        `after` is called after each step or gradient with its kind (runtime/training/common/steps.py), and may raise to stop.
+        `after` is called after each step or gradient with its kind (runtime/training/common/tasks.py), and may raise to stop.
         Raises InvalidConfig for fewer than one step, InvalidTensor for weights of another model or not finite.
         """
         if num_steps < 1:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -10,6 +11,16 @@ import numpy as np
 from drlctl.runtime.messages import FitJob, Role, RoundRecord
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.tau.control import TauState
+
+AfterStep = Callable[[int, str], None]
+"""Called after each computation with the round and its kind; those of one kind take about the same time.
+
+It may wait, to emulate a slower tier, or raise to stop.
+"""
+STEP = "step"
+"""A local step."""
+GRADIENT = "gradient"
+"""A gradient without a step. Adaptive tau needs one in each round."""
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,29 +4,19 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.training.compress.dgc import DeepGradientCompression
-from drlctl.runtime.training.compress.interface import (
-    Compressed,
-    Compressor,
-    CompressorState,
-    ErrorFeedback,
-    Memoryless,
-    load_state,
-    save_state,
-)
+from drlctl.runtime.training.compress.interface import Compressor, ErrorFeedback
 from drlctl.runtime.training.compress.quantisers import Qsgd, Sign, Uncompressed
 from drlctl.runtime.training.compress.sparse import RandomK, TopK
-
-__all__ = ["COMPRESSORS", "Compressed", "Compressor", "CompressorState", "find_compressor", "load_state", "save_state"]
 
 COMPRESSORS: dict[str, Compressor] = {
     "dgc": DeepGradientCompression(),
     "dgc+qsgd8": DeepGradientCompression(values=Qsgd(8)),
-    "identity": Memoryless(Uncompressed()),
-    "qsgd2": Memoryless(Qsgd(2, bucket_elements=64)),
-    "qsgd4": Memoryless(Qsgd(4)),
-    "qsgd8": Memoryless(Qsgd(8)),
-    "randomk1": Memoryless(RandomK(0.01)),
-    "randomk10": Memoryless(RandomK(0.10)),
+    "identity": Compressor(Uncompressed()),
+    "qsgd2": Compressor(Qsgd(2, bucket_elements=64)),
+    "qsgd4": Compressor(Qsgd(4)),
+    "qsgd8": Compressor(Qsgd(8)),
+    "randomk1": Compressor(RandomK(0.01)),
+    "randomk10": Compressor(RandomK(0.10)),
     "sign+ef": ErrorFeedback(Sign()),
     "topk1+ef": ErrorFeedback(TopK(0.01)),
     "topk1+qsgd4+ef": ErrorFeedback(TopK(0.01, Qsgd(4, bucket_elements=64))),

@@ -13,11 +13,12 @@ Source: Lin, Han, Mao, Wang, Dally, "Deep Gradient Compression", ICLR 2018 (arXi
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.runtime.training.compress.interface import Compressed, CompressorState, Operator, check_finite, check_update
+from drlctl.runtime.training.compress.interface import Compressed, Compressor, CompressorState, Operator, check_finite, check_update
 from drlctl.runtime.training.compress.sparse import TopK
 
 WARM_UP_DENSITIES = (0.25, 0.0625, 0.015625, 0.004)
@@ -29,7 +30,7 @@ MAX_ROUNDS_PER_STAGE = 10
 """Limits the warm-up of jobs above 900 rounds, and of jobs that run until they are stopped. Our choice."""
 
 
-class DeepGradientCompression:
+class DeepGradientCompression(Compressor):
     """Top-k of the accumulated velocity. `values` may quantise the sent values; the quantisation error stays in v."""
 
     def __init__(
@@ -44,9 +45,8 @@ class DeepGradientCompression:
         if not 0 <= momentum < 1 or rounds_per_stage < 1:
             raise ValueError(f"momentum must be in [0, 1) and rounds_per_stage >= 1, got {momentum} and {rounds_per_stage}")
         self._momentum, self._rounds_per_stage = momentum, rounds_per_stage
-        self._warm_up, self._density, self._values = tuple(warm_up), density, values
         self._stages = tuple(TopK(each, values) for each in (*warm_up, density))
-        self._widest = max(self._stages, key=lambda stage: stage.density)
+        super().__init__(max(self._stages, key=lambda stage: stage.density))  # decodes any stage: a receiver may not know the round
 
     def start(self, num_elements: int) -> CompressorState:
         """Zero velocity, nothing accumulated."""
@@ -59,30 +59,19 @@ class DeepGradientCompression:
         velocity = np.float32(self._momentum) * state.momentum + vector
         accumulated = state.residual + velocity
         check_finite(accumulated)
-        operator = self._stage(state.round_number)
+        operator = self.stage(state.round_number)
         compressed = operator.encode(accumulated, rng)
         velocity[operator.kept(compressed, vector.size)] = 0.0
         accumulated -= operator.decode(compressed, vector.size)
         after = CompressorState(num_elements=vector.size, round_number=state.round_number + 1, residual=accumulated, momentum=velocity)
         return compressed, after
 
-    def decompress(self, compressed: Compressed, num_elements: int) -> np.ndarray:
-        """See `Compressor.decompress`. Accepts the density of any stage, because a receiver may not know the sender's round."""
-        return self._widest.decode(compressed, num_elements)
-
     def for_rounds(self, num_rounds: int) -> DeepGradientCompression:
         """A warm-up stage is 1/90 of the rounds, between 1 and `MAX_ROUNDS_PER_STAGE`."""
-        return DeepGradientCompression(
-            momentum=self._momentum,
-            warm_up=self._warm_up,
-            density=self._density,
-            rounds_per_stage=min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE),
-            values=self._values,
-        )
+        adapted = copy.copy(self)
+        adapted._rounds_per_stage = min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE)
+        return adapted
 
-    def density(self, round_number: int) -> float:
-        """Share of the elements sent in a round."""
-        return self._stage(round_number).density
-
-    def _stage(self, round_number: int) -> TopK:
+    def stage(self, round_number: int) -> TopK:
+        """The operator of a round."""
         return self._stages[min(round_number // self._rounds_per_stage, len(self._stages) - 1)]

@@ -83,29 +83,6 @@ class Operator(Protocol):
         ...
 
 
-class Compressor(Protocol):
-    """The interface of senders and receivers. Stateless: the caller keeps the `CompressorState`."""
-
-    def start(self, num_elements: int) -> CompressorState:
-        """The state before the first round."""
-        ...
-
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[Compressed, CompressorState]:
-        """Compress float32 [n]. Use the returned state once the message is sent.
-
-        Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
-        """
-        ...
-
-    def decompress(self, compressed: Compressed, num_elements: int) -> np.ndarray:
-        """Decode float32 [num_elements]. Raises MalformedMessage. Allocates no more than `Operator.decode`."""
-        ...
-
-    def for_rounds(self, num_rounds: int) -> Compressor:
-        """The same compressor with its schedule adapted to a job of `num_rounds` >= 1 rounds."""
-        ...
-
-
 def check_update(vector: np.ndarray, state: CompressorState) -> None:
     """Raise InvalidTensor unless the vector is finite float32 [n] with the state's number of elements."""
     if vector.dtype != np.float32 or vector.ndim != 1:
@@ -148,32 +125,38 @@ def read_floats(frame: Frame, count: int) -> np.ndarray:
 # Source: Karimireddy et al., ICML 2019 (arXiv:1901.09847), algorithm 2.
 
 
-class Memoryless:
-    """An operator without state between rounds, for exact and unbiased operators."""
+class Compressor:
+    """An operator as senders and receivers use it. The caller keeps the `CompressorState`.
+
+    This class remembers nothing between rounds, which suits exact and unbiased operators.
+    """
 
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
 
     def start(self, num_elements: int) -> CompressorState:
-        """Only the number of rounds."""
+        """The state before the first round."""
         return CompressorState(num_elements=num_elements)
 
     def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[Compressed, CompressorState]:
-        """See `Compressor.compress`."""
+        """Compress float32 [n]. Use the returned state once the message is sent.
+
+        Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
+        """
         check_update(vector, state)
         compressed = self._operator.encode(vector, rng)
         return compressed, msgspec.structs.replace(state, round_number=state.round_number + 1)
 
     def decompress(self, compressed: Compressed, num_elements: int) -> np.ndarray:
-        """See `Compressor.decompress`."""
+        """Decode float32 [num_elements]. Raises MalformedMessage. Allocates no more than `Operator.decode`."""
         return self._operator.decode(compressed, num_elements)
 
-    def for_rounds(self, num_rounds: int) -> Memoryless:
-        """Unchanged: there is no schedule."""
+    def for_rounds(self, num_rounds: int) -> Compressor:
+        """The same compressor with its schedule, if it has one, adapted to a job of `num_rounds` >= 1 rounds."""
         return self
 
 
-class ErrorFeedback(Memoryless):
+class ErrorFeedback(Compressor):
     """Adds the accumulated compression error to each update. For contractions, biased or not."""
 
     def start(self, num_elements: int) -> CompressorState:

@@ -35,13 +35,10 @@ WINDOW_STRIDE = 64
 class Sensors(msgspec.Struct, frozen=True, kw_only=True):
     """Windows of all recordings."""
 
-    classes: tuple[str, ...]
     examples: Examples
     """Images float32 [N, 1, 6, length] in multiples of gravity and rad/s. The label is the most frequent one in the window."""
     subjects: np.ndarray
     """int64 [N], number of the person."""
-    recordings: np.ndarray
-    """int64 [N], number of the recording. Neighbouring windows overlap, so split training and test data by recording."""
 
 
 def load_sensors(path: str | Path) -> Sensors:
@@ -52,14 +49,13 @@ def load_sensors(path: str | Path) -> Sensors:
     parts = []
     for match, data in sorted(read_archive(Path(path), _FILE), key=lambda each: each[0].groups()):
         windows, labels = cut_windows(*parse_recording(data, match[0]))
-        numbers = np.full((2, labels.size), [[int(match[1])], [int(match[2])]], dtype=np.int64)
-        parts.append((windows, labels, *numbers))
+        parts.append((windows, labels, np.full(labels.size, int(match[1]), dtype=np.int64)))
     if not parts:
         raise InvalidDataset(f"{path} has no recording named sXX/sXX_YY_sp.csv")
-    windows, labels, subjects, recordings = (np.concatenate(each) for each in zip(*parts, strict=True))
+    windows, labels, subjects = (np.concatenate(each) for each in zip(*parts, strict=True))
     if not labels.size:
         raise InvalidDataset(f"every recording in {path} is shorter than a window of {WINDOW_LENGTH} samples")
-    return Sensors(classes=CLASSES, examples=Examples(images=windows, labels=labels), subjects=subjects, recordings=recordings)
+    return Sensors(examples=Examples(images=windows, labels=labels), subjects=subjects)
 
 
 def parse_recording(data: bytes, name: str) -> tuple[np.ndarray, np.ndarray]:

@@ -18,7 +18,7 @@ from drlctl.runtime.training.aggregation.drift import measure_drift
 from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
 from drlctl.runtime.training.aggregation.over_the_air import receive
 from drlctl.runtime.training.aggregation.rules import values_of
-from drlctl.runtime.training.aggregation.server_optimiser import Plain, ServerState, decode_state, encode_state
+from drlctl.runtime.training.aggregation.server_optimiser import ServerOptimiser, ServerState, decode_state, encode_state
 from drlctl.runtime.training.aggregation.update import Update, find_defect
 from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, cannot_resume, read_array, save_checkpoint, weights_file
 from drlctl.runtime.training.common.tasks import Save
@@ -45,7 +45,7 @@ class Aggregation:
         self._job, self._num_parameters = job, num_parameters
         self._num_trained = num_parameters if num_trained is None else num_trained
         aggregator = find_aggregator(job.aggregator)
-        self._aggregator = aggregator if role == "root" else msgspec.structs.replace(aggregator, optimiser=Plain())
+        self._aggregator = aggregator if role == "root" else msgspec.structs.replace(aggregator, optimiser=ServerOptimiser())
         self._state: ServerState = self._aggregator.start(num_parameters)
         self._releases: dict[float, int] = {}
         """Share of clients sampled -> number of private sums released with it, including rounds without a record."""

@@ -18,7 +18,7 @@ from drlctl.runtime.training.aggregation.update import find_defect, read_vectors
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
-from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
+from drlctl.runtime.training.federated.rounds import Collected, Rounds
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
@@ -77,6 +77,7 @@ class EdgeAggregator(RoleBase):
         self._rounds.poll(at_s)
         out = self._go_on(at_s)
         if len(self._rounds.joined) < self._rounds.quorum:
+            self._join_at_s = math.inf  # until the next Join of a device
             return out
         return [*out, *self._join(self._rounds.num_examples, at_s, base=self._rounds.base_digest)]
 
@@ -128,8 +129,8 @@ class EdgeAggregator(RoleBase):
         number = self._outer.round * ATTEMPTS_PER_ROUND + self._inner + self._failed
         num_shares = self._job.edge_rounds - self._inner + 1  # one for the update to the cloud
         within_s = (self._arrived_at_s + self._outer.reply_within_s - at_s) / num_shares
-        info = RoundInfo(num_rounds=self._outer.num_rounds, loss=self._outer.loss, drift=self._outer.drift)
-        return self._rounds.open(number, self._weights, self._outer.tau, at_s, within_s=max(0.0, within_s), info=info)
+        message = msgspec.structs.replace(self._outer, round=number, reply_within_s=max(0.0, within_s), compare=False)
+        return self._rounds.open(message, self._weights, at_s)
 
     def _go_on(self, at_s: float) -> list[Instruction]:
         if self._outer is None or self._weights is None or self._collected is not None:

@@ -10,8 +10,7 @@ import numpy as np
 
 from drlctl.runtime.training.aggregation.gradient_code import encoding
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer

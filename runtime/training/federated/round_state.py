@@ -11,7 +11,8 @@ counted. Callers pass the time in.
 from __future__ import annotations
 
 import math
-from typing import Literal, get_args
+from collections import Counter
+from typing import Literal
 
 import msgspec
 import numpy as np
@@ -22,15 +23,13 @@ from drlctl.runtime.training.aggregation.update import FLOAT32, Defect, Update, 
 
 Phase = Literal["open", "closed", "failed", "taken"]
 
-Refusal = Literal["unknown_client", "stale_round", "future_round", "duplicate", "late", "bad_metrics"] | Defect
+Refusal = Literal["unknown_client", "stale_round", "future_round", "duplicate", "late", "unreadable", "bad_metrics"] | Defect
 """Reason to refuse an update: the first that applies, in this order, followed by defects of the array.
 
-`late`: after the end of the round. `bad_metrics`: impossible measurements, or no loss.
+`late`: after the end of the round. `unreadable`: it cannot be decoded. `bad_metrics`: impossible measurements, or no loss.
 """
 
 MASKED_DTYPE = np.dtype(np.uint32)
-
-REFUSALS: tuple[Refusal, ...] = tuple(reason for part in get_args(Refusal) for reason in get_args(part))
 
 
 class RoundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -67,7 +66,8 @@ class RoundState:
     def __init__(self, config: RoundConfig) -> None:
         self.config = config
         self.phase: Phase = "open"
-        self.num_refused: dict[Refusal, int] = dict.fromkeys(REFUSALS, 0)
+        self.num_refused: Counter[str] = Counter()
+        """By `Refusal`."""
         self._accepted: dict[str, Update] = {}
         self._answered: set[str] = set()
 

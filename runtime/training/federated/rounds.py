@@ -31,17 +31,6 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 RoundsPhase = Literal["idle", "open", "closed", "failed"]
 
 
-class RoundInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """Progress of the job, sent to clients with the weights."""
-
-    num_rounds: int = 0
-    loss: float | None = None
-    drift: float | None = None
-
-
-NO_INFO = RoundInfo()
-
-
 @dataclass(slots=True)
 class Member:
     """A client that has joined."""
@@ -82,19 +71,16 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenRound:
     state: RoundState
     opened_at_s: float
-    tau: int
-    compare: bool
+    message: Round
     weights: np.ndarray
-    info: RoundInfo
     sampled: float
     up_bytes: int = 0
     down_bytes: int = 0
     decoding: set[str] = field(default_factory=set)
     estimates: dict[str, tuple[ClientEstimate, np.ndarray]] = field(default_factory=dict)
-    unreadable: int = 0
 
 
 class Rounds:
@@ -103,7 +89,7 @@ class Rounds:
     def __init__(self, job: FitJob, clients: Sequence[str], num_parameters: int, ports: Ports) -> None:
         self._job, self._expected, self._num_parameters, self._ports = job, tuple(clients), num_parameters, ports
         self._members: dict[str, Member] = {}
-        self._open: _Open | None = None
+        self._open: _OpenRound | None = None
         self._attempts = (0, 0)
         """(finished rounds, attempts at the next)."""
         self.base: BaseModel | None = None
@@ -175,44 +161,27 @@ class Rounds:
             return "open"  # updates that arrived in time are still being decoded
         return phase if phase != "taken" else "idle"
 
-    def open(
-        self,
-        number: int,
-        weights: np.ndarray,
-        tau: int,
-        at_s: float,
-        *,
-        compare: bool = False,
-        within_s: float = math.inf,
-        info: RoundInfo = NO_INFO,
-    ) -> list[Instruction]:
-        """Sample clients and send them the weights float32 [P]. At least a quorum must have joined.
+    def open(self, message: Round, weights: np.ndarray, at_s: float) -> list[Instruction]:
+        """Sample clients and send each the message, with its name, and the weights float32 [P]. At least a quorum must have joined.
 
-        The round ends after the job's `round_deadline_s`, or `within_s` if that is earlier.
+        The round ends after the job's `round_deadline_s`, or the message's `reply_within_s` if that is earlier.
         """
-        attempt, stragglers = self._count_attempt(info.num_rounds), self._job.stragglers
+        attempt, stragglers = self._count_attempt(message.num_rounds), self._job.stragglers
         # every node has the job's seed, but differential privacy assumes that the sample is secret
-        rng = np.random.default_rng([self._job.seed, info.num_rounds, attempt] if self._job.privacy is None else None)
+        rng = np.random.default_rng([self._job.seed, message.num_rounds, attempt] if self._job.privacy is None else None)
         drawn = sample_uniformly(self.joined, min(self._num_drawn(len(self._expected)), len(self._members)), rng)
         config = RoundConfig(
-            round=number,
+            round=message.round,
             clients=drawn,
             num_parameters=self._num_parameters,
             quorum=min(self._quorum(len(drawn)), len(drawn)),
             enough=min(stragglers.num_needed(len(self._expected)), len(drawn)) if stragglers is not None else None,
-            deadline_at_s=at_s + min(self._job.round_deadline_s, within_s),
+            deadline_at_s=at_s + min(self._job.round_deadline_s, message.reply_within_s),
             masked=self._job.secure_aggregation,
         )
-        self._on_drawn(number, drawn, at_s)
-        self._open = current = _Open(
-            state=RoundState(config),
-            opened_at_s=at_s,
-            tau=tau,
-            compare=compare,
-            weights=weights,
-            info=info,
-            sampled=len(drawn) / len(self._members),
-        )
+        self._on_drawn(message.round, drawn, at_s)
+        sampled = len(drawn) / len(self._members)
+        self._open = current = _OpenRound(state=RoundState(config), opened_at_s=at_s, message=message, weights=weights, sampled=sampled)
         for name in drawn:
             self._members[name].timer.send(at_s)
         return [self._hand_out(current, name, at_s) for name in drawn]
@@ -241,17 +210,16 @@ class Rounds:
         current.decoding.discard(decoded.client)
         heard_at_s = self._members[decoded.client].heard_at_s
         if decoded.update is None:
-            current.unreadable += 1
+            current.state.refuse("unreadable")
             current.state.give_up_on(decoded.client, heard_at_s)
-            return
-        if current.compare and not _is_sound(decoded):
+        elif current.message.compare and not _is_sound(decoded):
             current.state.refuse("bad_metrics")
             current.state.give_up_on(decoded.client, heard_at_s)
         elif current.state.offer(decoded.update, heard_at_s) is not None:
             current.state.give_up_on(decoded.client, heard_at_s)
         else:
             self._members[decoded.client].timer.answered(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
-            if current.compare and decoded.estimate is not None and decoded.gradient is not None:
+            if current.message.compare and decoded.estimate is not None and decoded.gradient is not None:
                 current.estimates[decoded.client] = (decoded.estimate, decoded.gradient)
 
     def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
@@ -302,7 +270,6 @@ class Rounds:
         for update in updates:
             for name, value in update.header.metrics.items():
                 sums[name] = sums.get(name, 0.0) + value
-        refused = {str(reason): count for reason, count in current.state.num_refused.items() if count}
         return Collected(
             updates=updates,
             sampled=current.sampled,
@@ -310,7 +277,7 @@ class Rounds:
             gradients=tuple(gradient for _, gradient in estimates),
             clients=clients,
             missing=current.state.stragglers(),
-            refused=refused | ({"unreadable": current.unreadable} if current.unreadable else {}),
+            refused=dict(current.state.num_refused),
             loss=float(losses @ weights / weights.sum()),
             compute_s=slowest.metrics.get("compute_s", 0.0),
             transfer_s=max(0.0, member.heard_at_s - member.sent_at_s - dwell_s) + slowest.metrics.get("transfer_s", 0.0),
@@ -322,21 +289,10 @@ class Rounds:
 
     # ------------------------------------------------------------ details
 
-    def _hand_out(self, current: _Open, name: str, at_s: float) -> Instruction:
+    def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
         member, config = self._members[name], current.state.config
-        message = Round(
-            request_id=0,
-            job=self._job.name,
-            client=name,
-            round=config.round,
-            tau=current.tau,
-            reply_within_s=max(0.0, config.deadline_at_s - at_s),
-            compare=current.compare,
-            masking=self._masking(name),
-            num_rounds=current.info.num_rounds,
-            loss=current.info.loss,
-            drift=current.info.drift,
-        )
+        within_s = max(0.0, config.deadline_at_s - at_s)
+        message = msgspec.structs.replace(current.message, client=name, reply_within_s=within_s, masking=self._masking(name))
         sent = self._ports.down(member.peer, message, self._payload(current, member), at_s)
         member.sent_at_s, member.heard_at_s = at_s, 0.0
         current.down_bytes += sent.num_bytes
@@ -347,7 +303,7 @@ class Rounds:
         """Digest of `base`; empty without one."""
         return self.base.digest if self.base is not None else ""
 
-    def _payload(self, current: _Open, member: Member) -> Payload:
+    def _payload(self, current: _OpenRound, member: Member) -> Payload:
         if self.base is None or member.base_digest == self.base.digest:
             return pack([current.weights])
         return pack([current.weights, self.base.vector])
@@ -376,8 +332,6 @@ class Rounds:
 
 def _weigh(update: Update, num_examples: int) -> Update:
     """The update with another number of examples."""
-    if update.header.num_examples == num_examples:
-        return update
     return msgspec.structs.replace(update, header=msgspec.structs.replace(update.header, num_examples=num_examples))
 
 

@@ -14,13 +14,13 @@ import math
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, RoundRecord, SetTau
+from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, Round, RoundRecord, SetTau
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
-from drlctl.runtime.training.federated.rounds import Collected, RoundInfo, Rounds
+from drlctl.runtime.training.federated.rounds import Collected, Rounds
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Evaluate, Evaluated
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, TauState, round_report
 from drlctl.runtime.training.transfer.base_model import BaseModel
@@ -123,16 +123,25 @@ class FederatedServer(RoleBase):
         self._attempt += 1
         tau = self._progress.decided_tau(otherwise=self._tau.tau)
         self._tau = TauState(tau=tau, spent=self._tau.spent, surface=self._tau.surface)
-        return self._rounds.open(self._attempt, self._weights, tau, at_s, compare=self._compares, info=self._info())
+        records = self._progress.records
+        message = Round(
+            request_id=0,
+            job=self._job.name,
+            client="",
+            round=self._attempt,
+            tau=tau,
+            reply_within_s=self._job.round_deadline_s,
+            compare=self._compares,
+            num_rounds=self._progress.num_rounds,
+            loss=self._last_loss(),
+            drift=records[-1].drift if records else None,
+        )
+        return self._rounds.open(message, self._weights, at_s)
 
-    def _info(self) -> RoundInfo:
-        """Loss and drift for the next round, from the last evaluated weights. Excludes losses of diverged rounds, whose weights are
-        discarded.
-        """
-        evaluated = [record.test_loss for record in reversed(self._progress.records) if record.test_loss is not None]
-        loss = next((loss for loss in (*evaluated, self._initial_loss) if loss is not None and math.isfinite(loss)), None)
-        drift = self._progress.records[-1].drift if self._progress.records else None
-        return RoundInfo(num_rounds=self._progress.num_rounds, loss=loss, drift=drift)
+    def _last_loss(self) -> float | None:
+        """The loss of the last evaluated weights. Excludes diverged rounds, whose weights are discarded."""
+        evaluated = [record.test_loss for record in reversed(self._progress.records)]
+        return next((loss for loss in (*evaluated, self._initial_loss) if loss is not None and math.isfinite(loss)), None)
 
     def _again(self, at_s: float, reason: str) -> list[Instruction]:
         return self._open(at_s) if self._progress.try_again(reason) else []

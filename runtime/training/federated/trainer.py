@@ -16,8 +16,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import resumed
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, train_on_part
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated, LocalDone, LocalSteps

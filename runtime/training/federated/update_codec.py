@@ -12,8 +12,8 @@ from drlctl.runtime.errors import DrlctlError, InvalidCheckpoint, InvalidInput
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.aggregation.update import Update, find_defect
-from drlctl.runtime.training.compress import Compressed, CompressorState, find_compressor, load_state, save_state
-from drlctl.runtime.training.compress.interface import check_finite
+from drlctl.runtime.training.compress import find_compressor
+from drlctl.runtime.training.compress.interface import Compressed, CompressorState, check_finite, load_state, save_state
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 from drlctl.runtime.training.tau.sketch import Sketch

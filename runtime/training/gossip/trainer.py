@@ -12,8 +12,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
 from drlctl.runtime.training.common.local import train_on_part
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps

@@ -7,8 +7,7 @@ import numpy as np
 from torch import nn
 
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare
 from drlctl.runtime.training.federated.tasks import Aggregated, Decode, Decoded, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate

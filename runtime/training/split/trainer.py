@@ -24,8 +24,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import load_training, save_training
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
 from drlctl.runtime.training.common.network import make_job_network
-from drlctl.runtime.training.common.steps import AfterStep
-from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model

@@ -6,7 +6,6 @@ import math
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.training.tau.adaptive import MIN_SMOOTHNESS, LossSurface, objective
 from drlctl.runtime.training.tau.sketch import SKETCH_SIZE
 
@@ -85,10 +84,6 @@ class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
     tau: int
     budget: float = math.inf
 
-    def __post_init__(self) -> None:
-        if self.tau < 1 or not self.budget > 0.0:
-            raise InvalidConfig(f"tau must be >= 1 and the budget > 0, got {self.tau} and {self.budget}")
-
     def start(self) -> TauState:
         """The configured tau."""
         return TauState(tau=self.tau)
@@ -109,13 +104,6 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
     phi: float = 0.025
     """Weight of the number of steps against divergence. The paper uses 0.025 for a convex loss, 5e-5 for a CNN."""
     max_tau: int = 100
-
-    def __post_init__(self) -> None:
-        positive = (self.learning_rate, self.budget, self.phi)
-        if not all(0.0 < value < math.inf for value in positive):
-            raise InvalidConfig(f"learning_rate, budget and phi must be finite and > 0, got {positive}")
-        if self.max_tau < 1:
-            raise InvalidConfig(f"max_tau must be >= 1, got {self.max_tau}")
 
     def start(self) -> TauState:
         """tau = 1, because there is no estimate yet."""

@@ -24,29 +24,14 @@ from drlctl.runtime.training.common import flat
 def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str]) -> None:
     """Copy the named submodules' weights and buffers ("0", "network.stages.1") from `base`.
 
-    Raises InvalidModel, before copying, for a layer missing in either network, or whose weights differ in name or shape.
+    Raises InvalidModel, before copying, for a layer whose weights differ in name or shape.
     """
-    pairs = [(find_layer(base, name), find_layer(network, name)) for name in layers]
+    pairs = [(base.get_submodule(name), network.get_submodule(name)) for name in layers]
     for name, (source, target) in zip(layers, pairs, strict=True):
         if _shapes(source) != _shapes(target):
             raise InvalidModel(f"layer {name!r} differs between the networks: {_shapes(source)} and {_shapes(target)}")
     for source, target in pairs:
         target.load_state_dict(source.state_dict())
-
-
-def freeze_layers(network: nn.Module, layers: Sequence[str]) -> None:
-    """Exclude the named submodules from training. Raises InvalidModel, before freezing any, if one does not exist."""
-    for layer in [find_layer(network, name) for name in layers]:
-        layer.requires_grad_(False)
-
-
-def find_layer(network: nn.Module, name: str) -> nn.Module:
-    """The submodule of that dotted name. Raises InvalidModel, which lists the top-level layers."""
-    try:
-        return network.get_submodule(name)
-    except AttributeError as exc:
-        there = ", ".join(child for child, _ in network.named_children())
-        raise InvalidModel(f"the network has no layer {name!r}; its top-level layers are {there}") from exc
 
 
 def layer_names(network: nn.Module) -> tuple[str, ...]:

@@ -22,15 +22,7 @@ from drlctl.runtime.models.learn.train import Teacher
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import read_array
 from drlctl.runtime.training.transfer.base_model import digest_of
-from drlctl.runtime.training.transfer.layers import (
-    find_layer,
-    freeze_layers,
-    layer_names,
-    load_state_vector,
-    lowest_layers,
-    reuse_layers,
-    state_vector,
-)
+from drlctl.runtime.training.transfer.layers import layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
 from drlctl.runtime.training.transfer.pretraining import BASE_NAME, make_base
 
 
@@ -42,16 +34,19 @@ class Transferred:
 
     def __init__(self, job: FitJob, transfer: TransferSpec, network: nn.Module) -> None:
         self._spec, self._network = transfer, network
-        self._layers = lowest_layers(network, transfer.frozen)
+        frozen = [network.get_submodule(name) for name in lowest_layers(network, transfer.frozen)]
         self._base = make_base(job, transfer)
         if transfer.frozen + transfer.tuned:
             self._reuse(self._base, transfer.frozen + transfer.tuned)  # refuse a base that does not fit early
-        freeze_layers(network, self._layers)
+        for layer in frozen:
+            layer.requires_grad_(False)
         if not flat.num_trainable(network):
             raise InvalidModel(f"{transfer.frozen} frozen layers leave nothing to train; the layers are {', '.join(layer_names(network))}")
         distil = transfer.distil
         self.teacher = Teacher(network=self._base, temperature=distil.temperature, share=distil.share) if distil is not None else None
         """The teacher of local steps, usable once the base has arrived."""
+        self._received = [self._base] if distil is not None else frozen
+        """The modules that a client gets from the server."""
         self.digest = ""
         """Digest of the current base; empty before it arrives."""
 
@@ -63,22 +58,18 @@ class Transferred:
     def begin_from(self, base: nn.Module) -> np.ndarray:
         """At the server: copy frozen and tuned layers from the base. Returns the part of the base that clients need, float32 [F]."""
         self._reuse(base, self._spec.frozen + self._spec.tuned)
-        freeze_layers(self._network, self._layers)
-        return state_vector([base] if self.teacher is not None else [find_layer(base, name) for name in self._layers])
+        return state_vector([base] if self.teacher is not None else self._received)
 
     def take_over(self, vector: np.ndarray) -> None:
         """At a client: use the received base, float32 [F]. Raises InvalidTensor for another network's."""
+        load_state_vector(self._received, vector)
         if self.teacher is not None:
-            load_state_vector([self._base], vector)
             self._reuse(self._base, self._spec.frozen)
-        else:
-            load_state_vector([find_layer(self._network, name) for name in self._layers], vector)
         self.digest = digest_of(vector)
 
     def save(self, folder: Path) -> None:
         """Save the base, so that a restarted node need not receive it again. Raises OSError."""
-        modules = [self._base] if self.teacher is not None else [find_layer(self._network, name) for name in self._layers]
-        write_atomically(folder / BASE_NAME, save({"base": state_vector(modules)}))
+        write_atomically(folder / BASE_NAME, save({"base": state_vector(self._received)}))
 
     def restore(self, folder: Path) -> None:
         """Load a saved base, if there is one. Raises InvalidCheckpoint."""

@@ -15,7 +15,7 @@ from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.figures.agreement import BAND, against_measured
 from drlctl.experiments.studies.policies.figures.choices import choices, choices_by_rate
-from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy, savings
+from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import cuts, exits
 from drlctl.experiments.studies.policies.figures.latency import latency_breakdown, latency_distribution
@@ -56,12 +56,6 @@ def summary_plots(data: PlotData) -> list[Plot]:
     plot = partial(_plot, data)
     return [
         plot(cost_by_policy, "cost", "Cost by policy", "Mean cost per request. The parts of a bar are the terms of the cost."),
-        plot(
-            savings,
-            "saving",
-            f"What {data.summary.reference} saves",
-            "The share of each other policy's cost that it saves on the same requests. An interval that contains 0 shows no clear saving.",
-        ),
         plot(cost_by_load, "load", "Cost by load", "The learned policy and the best heuristic. Bottom: learned minus heuristic."),
         plot(
             learning_curve,

@@ -1,4 +1,4 @@
-"""The cost of the policies by term, what the reference saves, and the cost by load."""
+"""The cost of the policies by term, and by load."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import numpy as np
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.studies.policies.cost_terms import term_label
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, policy_rows, write_beside
 
@@ -33,26 +33,11 @@ def cost_by_policy(data: PlotData) -> Figure:
     for place, name in enumerate(names):
         policy = data.summary.policies[name]
         low, high = np.clip(policy.cost_ci95, -widest, widest)
-        _interval(axes, policy.cost_mean, (low, high), place)
+        spread = [[max(policy.cost_mean - low, 0.0)], [max(high - policy.cost_mean, 0.0)]]
+        axes.errorbar([policy.cost_mean], [place], xerr=spread, fmt="o", markersize=3, color=palette.INK, capsize=2.5, linewidth=1.2)
         write_beside(axes, f"{policy.cost_mean:.3f}", max(high, policy.cost_mean, start[place]), place)
     axes.margins(x=0.17)
     legend_below(figure, *axes.get_legend_handles_labels())
-    return figure
-
-
-def savings(data: PlotData) -> Figure | None:
-    """The share of each other policy's cost that the reference saves on the same requests."""
-    policies = data.summary.policies.items()
-    shown = {name: saving for name, policy in policies if policy.difference and (saving := policy.difference.saving)}
-    if not shown:
-        return None
-    figure, axes = policy_rows(data, list(shown), "cost saved, %, with 95 % interval", 0.65)
-    for place, saving in enumerate(shown.values()):
-        low, high = np.clip((100 * saving.low, 100 * saving.high), -100 * WIDEST, 100)
-        _interval(axes, 100 * saving.mean, (low, high), place)
-        write_beside(axes, f"{100 * saving.mean:.1f}", high, place)
-    axes.axvline(0, color=palette.SOFT, linewidth=1)
-    axes.margins(x=0.14)
     return figure
 
 
@@ -84,9 +69,3 @@ def cost_by_load(data: PlotData) -> Figure | None:
         axes.grid(axis="x", visible=False)
     figure.align_ylabels()
     return figure
-
-
-def _interval(axes: Axes, mean: float, interval: tuple[float, float], place: int) -> None:
-    """A dot with its horizontal interval."""
-    spread = [[max(mean - interval[0], 0.0)], [max(interval[1] - mean, 0.0)]]
-    axes.errorbar([mean], [place], xerr=spread, fmt="o", markersize=3, color=palette.INK, capsize=2.5, linewidth=1.2)

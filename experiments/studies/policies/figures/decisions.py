@@ -58,7 +58,7 @@ def cuts(data: PlotData) -> Figure | None:
     for axes in panels[len(names) :]:
         axes.set_axis_off()
     figure.supxlabel("p: stages on the device", fontsize=8)
-    figure.supylabel("q: stages on device and edge", fontsize=8)
+    figure.supylabel("q: on device and edge", fontsize=8)
     return figure
 
 

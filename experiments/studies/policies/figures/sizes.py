@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
+from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure, legend_below, plain_log
 from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 SPLIT = "test"
 MIN_RANGE = 0.2

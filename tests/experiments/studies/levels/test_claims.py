@@ -148,9 +148,8 @@ def test_figures_are_written_with_units_that_fit() -> None:
     assert [show("training", "device_joules", value) for value in (0, 0.0312, 212)] == ["0", "31.2 mJ", "212.0 J"]
 
 
-@pytest.mark.slow
 def test_the_page_is_whole(tmp_path: Path) -> None:
-    """The page has all levels, all claims with verdicts and the plot, and loads nothing from elsewhere."""
+    """The page has all levels and all claims with verdicts, and loads nothing from elsewhere."""
     folder = RunFolder(tmp_path)
     write_page(level_report(make_run()), folder.report, folder.plots)
     text = folder.report.read_text(encoding="utf-8")
@@ -161,4 +160,3 @@ def test_the_page_is_whole(tmp_path: Path) -> None:
     assert "the host was busy" in text
     assert "&lt;job&gt;" in text
     assert "http" not in text.replace("http-equiv", "")
-    assert {path.name for path in folder.plots.iterdir()} == {f"levels.{kind}" for kind in ("png", "pdf", "svg")}

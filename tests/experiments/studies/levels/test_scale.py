@@ -8,7 +8,7 @@ import pytest
 from drlctl.experiments.studies.levels.scale import LEVELS, allowed_cuts, at_fixed_pace, placement, predicted_s, training_jobs
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.messages import DataSpec, Decision, FitJob, PrivacyConfig, TauSpec, TensorSpec
+from drlctl.runtime.messages import AirSpec, DataSpec, Decision, FitJob, PrivacyConfig, StragglerSpec, TauSpec, TensorSpec
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 
@@ -67,6 +67,12 @@ def test_jobs_differ_by_their_place_alone() -> None:
     odd = training_jobs(FitJob(rounds=3))
     assert (odd["cloud-edge"].rounds, odd["cloud-edge"].edge_rounds) == (3, 1)
     assert len({job.name for job in odd.values()}) == 4
+
+
+@pytest.mark.parametrize("base", [FitJob(stragglers=StragglerSpec(rule="leave_out")), FitJob(air=AirSpec())])
+def test_techniques_of_federated_rounds_are_off(base: FitJob) -> None:
+    """The other architectures would refuse them."""
+    assert training_jobs(base) == training_jobs(FitJob())
 
 
 def test_each_place_has_its_cuts() -> None:

@@ -23,6 +23,7 @@ from drlctl.experiments.studies.policies.cost_terms import cost_definition
 from drlctl.experiments.studies.policies.figures import live_plots, summary_plots
 from drlctl.experiments.studies.policies.figures.cost import cost_by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
+from drlctl.experiments.studies.policies.figures.decisions import cuts
 from drlctl.experiments.studies.policies.report import policies_report
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.reports import write_report
@@ -178,6 +179,15 @@ def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
     data = PlotData(summary=summary_of(records, learned=None), records=records)
     drawn = {plot.name for plot in all_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}
     assert drawn == {"cost", "latency"}
+
+
+def test_the_labels_of_the_cuts_fit_beside_one_row_of_panels() -> None:
+    """The demo's live check has only three policies."""
+    records = three_seeds("learned", NOISE)
+    figure = cuts(PlotData(summary=summary_of(records), records=records))
+    assert figure is not None
+    figure.draw_without_rendering()
+    assert all(text.get_window_extent().height < figure.bbox.height for text in figure.texts)
 
 
 def test_policies_look_different_and_always_the_same() -> None:

@@ -14,7 +14,7 @@ from drlctl.runtime.messages import LocalSpec
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.minibatches import minibatch
-from drlctl.runtime.training.common.steps import GRADIENT, STEP
+from drlctl.runtime.training.common.tasks import GRADIENT, STEP
 
 
 def small_network(seed: int = 0) -> nn.Sequential:

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, MalformedMessage
-from drlctl.runtime.training.compress import COMPRESSORS, Compressed, find_compressor, load_state, save_state
+from drlctl.runtime.training.compress import COMPRESSORS, find_compressor
+from drlctl.runtime.training.compress.interface import Compressed, load_state, save_state
 from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHeader
 
 VECTORS = arrays(np.float32, st.integers(0, 700), elements=st.floats(-1e6, 1e6, width=32))

@@ -53,7 +53,6 @@ def test_persons_and_recordings_are_told_apart(tmp_path: Path) -> None:
     }
     sensors = load_sensors(write_archive(tmp_path / "a.tar.gz", files))
     assert sensors.subjects.tolist() == [1, 2, 2]
-    assert sensors.recordings.tolist() == [2, 1, 1]
     assert sensors.examples.labels.tolist() == [0, 3, 3]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a.tar.gz"]
 

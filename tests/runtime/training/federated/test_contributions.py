@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.messages import Contribution, Declined, Join, RoundRecord, UpdateHeader
+from drlctl.runtime.messages import Contribution, Declined, Join, Round, RoundRecord, UpdateHeader
 from drlctl.runtime.protocol.events import Received, TrainingResult, TrainingTask
 from drlctl.runtime.training.federated.rounds import Rounds
 from drlctl.runtime.training.federated.tasks import Decode, LocalDone
@@ -32,7 +32,8 @@ class ServerFixture:
         )
         for name in ("a", "b"):
             self.rounds.join(Join(job="j", client=name, num_examples=10), name.encode(), BEGAN_S - 1.0)
-        self.rounds.open(ROUND, np.zeros(SIZE, dtype=np.float32), 1, BEGAN_S, compare=compare)
+        message = Round(request_id=0, job="j", client="", round=ROUND, tau=1, reply_within_s=given.round_deadline_s, compare=compare)
+        self.rounds.open(message, np.zeros(SIZE, dtype=np.float32), BEGAN_S)
 
     def hear(
         self, client: str, at_s: float, round_: int = ROUND, estimate: tuple[float, float] | None = None, **metrics: float

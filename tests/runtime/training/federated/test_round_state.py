@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.training.federated.round_state import REFUSALS, RoundConfig, RoundState
+from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
 from tests.runtime.training.updates import update_of
 
 
@@ -77,7 +77,7 @@ def test_each_kind_of_bad_update_has_its_reason(
     state = open_round()
     assert state.offer(update_of([0, 0], "a", round_=5), 0.0) is None
     assert state.offer(update_of(delta, client, examples, round_), now_s) == reason
-    assert {key: count for key, count in state.num_refused.items() if count} == {reason: 1}
+    assert state.num_refused == {reason: 1}
     assert num_accepted(state) == 1
     assert (state.offer(update_of([1, 1], "b", round_=5), 1.0) is None) == (now_s < 10.0)
 
@@ -136,4 +136,3 @@ def test_impossible_rounds_are_refused() -> None:
         settings_ = {"round": 0, "clients": ("a", "b", "c"), "num_parameters": 1, "quorum": 1, "deadline_at_s": 1.0} | change
         with pytest.raises(InvalidConfig):
             RoundConfig(**settings_)  # type: ignore[arg-type]
-    assert len(set(REFUSALS)) == len(REFUSALS) == 9

@@ -121,6 +121,16 @@ def test_a_silent_device_does_not_cost_its_edge_the_round() -> None:
     assert all(record.at_s < 6.0 * record.round for record in report.records)
 
 
+def test_an_edge_without_a_quorum_waits_for_the_next_join() -> None:
+    """It has no tick that stays due, which would keep the node's loop busy. It joins the cloud when its other device comes."""
+    world = flat_world(job(architecture="hierarchical", quorum_fraction=1.0))
+    world.start("cloud", "edge-0", "device-0")
+    world.run(until_s=2.5)
+    assert world.nodes["edge-0"].part.next_tick_at_s > world.now_s
+    world.start("device-1")
+    assert world.run().phase == "done"
+
+
 def test_a_client_stops_when_nobody_waits_for_it_any_more() -> None:
     """Ten steps of 0.1 s do not fit into a round of 0.5 s, so the client cancels them."""
     world = flat_world(job(tau=TauSpec(tau=10), round_deadline_s=0.5, max_failed_rounds=1))

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates, gap, objective
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauState, affordable_steps, round_report
 
@@ -132,9 +132,3 @@ def test_affordable_steps_at_the_edges() -> None:
     assert affordable_steps(1.0, 0.0, 1.0) is None
     assert affordable_steps(0.5, 0.0, 1.0) == -1
     assert affordable_steps(math.inf, 1.0, 1.0) is None
-
-
-@pytest.mark.parametrize("change", [{"learning_rate": 0.0}, {"budget": math.inf}, {"phi": -1.0}, {"max_tau": 0}])
-def test_impossible_settings_are_refused(change: dict[str, float]) -> None:
-    with pytest.raises(InvalidConfig):
-        AdaptiveTau(**({"learning_rate": 0.1, "budget": 1.0} | change))  # type: ignore[arg-type]

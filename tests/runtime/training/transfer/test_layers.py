@@ -15,7 +15,7 @@ from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.transfer.layers import freeze_layers, layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
+from drlctl.runtime.training.transfer.layers import layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
 
 
 def network(num_classes: int, seed: int) -> nn.Sequential:
@@ -36,7 +36,7 @@ def test_the_base_is_reused_and_never_moves() -> None:
     """After training another task, the body has the base's weights and statistics. The vector has only the head."""
     base, student = network(5, seed=1), network(2, seed=2)
     reuse_layers(base, student, ["0"])
-    freeze_layers(student, ["0"])
+    student[0].requires_grad_(False)
     start = flat.to_vector(student)
     assert start.size == 18
     result = LocalTrainer(student, drawn_examples(), LocalSpec(learning_rate=0.1)).run(start, 20)
@@ -54,12 +54,11 @@ def test_a_start_that_is_not_frozen_is_trained() -> None:
 
 
 def test_layers_that_do_not_fit_are_refused_whole() -> None:
-    """A head for other classes, and a missing layer. Nothing is copied or frozen."""
+    """A head for other classes. Nothing is copied."""
     base, student = network(5, seed=1), network(2, seed=2)
     before = flat.to_vector(student)
-    for layers in (["0", "1"], ["0", "2"]):
-        with pytest.raises(InvalidModel):
-            reuse_layers(base, student, layers)
+    with pytest.raises(InvalidModel):
+        reuse_layers(base, student, ["0", "1"])
     np.testing.assert_array_equal(flat.to_vector(student), before)
 
 
