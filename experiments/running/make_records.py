@@ -14,7 +14,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import Requests, draw_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.placement import placement
-from drlctl.experiments.running.rollout import Choice, Episode
+from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, computed_as_decided, replay_episode
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
@@ -54,7 +54,7 @@ class Annotator:
         self._system = system
         self._sources = sources
 
-    def records(self, episode: Episode) -> list[Record]:
+    def records(self, episode: PlayedEpisode) -> list[Record]:
         """One record per outcome, in the order of request ids.  Raises SystemFailure for an outcome of an unknown request."""
         requests = draw_requests(self._scenario.workload, episode.seed, self._sources.num_examples or 1)
         replayer = self._sources.replayer
@@ -62,7 +62,7 @@ class Annotator:
         outcomes = sorted(episode.outcomes, key=lambda outcome: outcome.request_id)
         return [self._record(episode, requests, outcome, simulated.get(outcome.request_id)) for outcome in outcomes]
 
-    def _record(self, episode: Episode, requests: Requests, outcome: Outcome, simulated: Outcome | None) -> Record:
+    def _record(self, episode: PlayedEpisode, requests: Requests, outcome: Outcome, simulated: Outcome | None) -> Record:
         if not 0 <= outcome.request_id < len(requests.arrival_s):
             raise SystemFailure(f"got an outcome for request {outcome.request_id}, but the episode has {len(requests.arrival_s)} requests")
         choice = episode.choices.get(outcome.request_id)
@@ -93,13 +93,13 @@ class Annotator:
             job=episode.job,
         )
 
-    def _forecast(self, choice: Choice | None, decision: Decision | None) -> float | None:
+    def _forecast(self, choice: TimedDecision | None, decision: Decision | None) -> float | None:
         """The prediction for the policy's choice; None if another decision was carried out, because the choice came too late."""
         if choice is None or choice.decision != decision or self._sources.forecast is None:
             return None
         return self._sources.forecast(choice.observation, choice.decision)
 
-    def _decision_s(self, outcome: Outcome, choice: Choice | None) -> float | None:
+    def _decision_s(self, outcome: Outcome, choice: TimedDecision | None) -> float | None:
         if self._system == "simulated":
             return choice.decision_s if choice is not None else None
         return outcome.breakdown.decision_s if outcome.decision is not None else None

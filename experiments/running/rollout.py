@@ -47,7 +47,7 @@ class HostedSystem(System, Protocol):
         """Block until requests have ended.  A step without outcomes ends the episode."""
 
 
-class Choice(msgspec.Struct, frozen=True, kw_only=True):
+class TimedDecision(msgspec.Struct, frozen=True, kw_only=True):
     """A decision taken in this process, with its observation and its computing time."""
 
     observation: Observation
@@ -57,14 +57,14 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the policy had no decision, and the fallback decided."""
 
 
-class Episode(msgspec.Struct, frozen=True, kw_only=True):
+class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one episode."""
 
     policy: str
     seed: int
     outcomes: tuple[Outcome, ...]
     """In the order they ended."""
-    choices: dict[int, Choice]
+    choices: dict[int, TimedDecision]
     """By request id; empty for a remote policy."""
     tau: TauSpec | None = None
     """The rule for tau of the training job, if the policy did not decide it."""
@@ -80,7 +80,7 @@ def run_episode(
     num_requests: int | None = None,
     fallback: Policy | None = None,
     count: Callable[[int], None] | None = None,
-) -> Episode:
+) -> PlayedEpisode:
     """Run one episode.
 
     `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
@@ -90,7 +90,7 @@ def run_episode(
     tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
     outcomes: dict[int, Outcome] = {}
-    choices: dict[int, Choice] = {}
+    choices: dict[int, TimedDecision] = {}
     step: Step | None = _reset(system, decider, seed, fallback, tau)
     while step is not None:
         _collect(step, outcomes)
@@ -110,7 +110,7 @@ def run_episode(
     if num_requests is not None and len(outcomes) != num_requests:
         raise SystemFailure(f"{policy.name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}")
     report = system.job_report() if isinstance(system, TrainingSystem) else None
-    return Episode(policy=policy.name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, tau=tau, job=report)
+    return PlayedEpisode(policy=policy.name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, tau=tau, job=report)
 
 
 def run_side_by_side(
@@ -121,7 +121,7 @@ def run_side_by_side(
     num_requests: int | None = None,
     fallback: Policy | None = None,
     count: Callable[[int], None] | None = None,
-) -> list[Episode]:
+) -> list[PlayedEpisode]:
     """Run one episode per seed at the same time, each on its own device, with the same policy.
 
     `system` runs the first seed, which `count` follows; the devices beside it run the others (SharedSystem).
@@ -132,7 +132,7 @@ def run_side_by_side(
     if len(seeds) > len(devices):
         raise InvalidInput(f"{len(seeds)} episodes at the same time need as many devices; the system has {len(devices)}")
 
-    def run_one(index: int) -> Episode:
+    def run_one(index: int) -> PlayedEpisode:
         own, spare = (policy, fallback) if index == 0 else copy.deepcopy((policy, fallback))  # policies reuse arrays
         return run_episode(devices[index], own, seeds[index], num_requests=num_requests, fallback=spare, count=None if index else count)
 
@@ -173,7 +173,7 @@ def _collect(step: Step, outcomes: dict[int, Outcome]) -> None:
         outcomes[outcome.request_id] = outcome
 
 
-def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation: Observation) -> Choice:
+def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation: Observation) -> TimedDecision:
     if isinstance(policy, RemotePolicy):
         raise SystemFailure(f"the device sent request {observation.request_id} here, expected it to ask {policy.endpoint}")
     started_s = time.perf_counter()
@@ -185,4 +185,4 @@ def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation:
             raise
         decision, stood_in = fallback.decide(observation), True
     decision_s = time.perf_counter() - started_s
-    return Choice(observation=observation, decision=decision, decision_s=decision_s, fallback=stood_in)
+    return TimedDecision(observation=observation, decision=decision, decision_s=decision_s, fallback=stood_in)

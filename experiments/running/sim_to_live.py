@@ -16,7 +16,7 @@ import numpy as np
 from drlctl.experiments.results.columns import Results, by_arm, paired
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.stats import rank_correlation
-from drlctl.experiments.running.rollout import Episode
+from drlctl.experiments.running.rollout import PlayedEpisode
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.messages import Decision, Outcome, TauSpec
 
@@ -53,7 +53,7 @@ class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the same policy is cheapest in both."""
 
 
-def replay_episode(replayer: Replayer, episode: Episode) -> dict[int, Outcome]:
+def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outcome]:
     """Replay the decisions of an episode in the simulator; returns outcomes by request id.
 
     Empty, with a warning, if the simulator cannot replay them.

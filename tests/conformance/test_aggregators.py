@@ -130,8 +130,9 @@ def test_aggregating_leaves_its_inputs_alone(aggregator: Aggregator) -> None:
     weights, state = np.ones(3, np.float32), aggregator.start(3)
     updates = updates_of(np.arange(12, dtype=np.float32).reshape(4, 3))
     before = [update.delta.copy() for update in updates]
-    moved, after = aggregator.aggregate(weights, updates, state)
-    assert (moved.dtype, moved.shape, after.num_rounds, state.num_rounds) == (np.dtype(np.float32), (3,), 1, 0)
+    moved, _ = aggregator.aggregate(weights, updates, state)
+    assert (moved.dtype, moved.shape) == (np.dtype(np.float32), (3,))
+    assert encode_state(state) == encode_state(aggregator.start(3))
     np.testing.assert_array_equal(weights, np.ones(3))
     for update, delta in zip(updates, before, strict=True):
         np.testing.assert_array_equal(update.delta, delta)

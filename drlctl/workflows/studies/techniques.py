@@ -28,7 +28,7 @@ from drlctl.experiments.running.evaluate import (
 )
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, effects
-from drlctl.experiments.studies.techniques.trials import Technique, Trial, all_techniques, technique_names
+from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial, all_techniques, technique_names
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
@@ -99,7 +99,7 @@ def in_blocks(scenario: Scenario) -> Scenario:
     return msgspec.structs.replace(scenario, evaluation=evaluation)
 
 
-def in_turns(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tuple[int, str, Trial]]:
+def in_turns(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tuple[int, str, TechniqueTrial]]:
     """(seed, policy, trial) in order.  Off and on of a technique follow each other in every block; in every second block on comes first."""
     turns = []
     for block, seed in enumerate(seeds):

@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.envs.simulation.supported import left_out_notice
 from drlctl.experiments.results.metrics import COST, metrics_in
-from drlctl.experiments.studies.policies.summary import Comparison, Summary, heuristics_among
+from drlctl.experiments.studies.policies.summary import HeadToHead, Summary, heuristics_among
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
 
@@ -129,7 +129,7 @@ def _headline(summary: Summary) -> str:
     return headline
 
 
-def _against_the_best(comparison: Comparison) -> Iterator[tuple[bool, str]]:
+def _against_the_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
     """(whether it is a win, sentence) for each load, and for the episodes."""
     for row in comparison.by_load:
         load = f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s)"

@@ -23,8 +23,8 @@ from drlctl.experiments.running.placement import choice
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.load import compare_by_load
 from drlctl.experiments.studies.policies.summary import (
-    Comparison,
     DecisionShare,
+    HeadToHead,
     JobSummary,
     PolicySummary,
     Simulator,
@@ -166,13 +166,13 @@ def _best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, 
 
 def _comparison(
     learned: str, best: str, chosen_before: bool, results: Mapping[str, Results], groups: Mapping[str, Sequence[Record]]
-) -> Comparison | None:
+) -> HeadToHead | None:
     arm, reference = paired(results[learned], results[best])
     found = difference(arm, reference)
     if found is None or not _can_compare(arm, reference):
         return None
     episodes = zip(arm.by_episode("cost"), reference.by_episode("cost"), strict=True)
-    return Comparison(
+    return HeadToHead(
         policy=learned,
         reference=best,
         chosen_before=chosen_before,

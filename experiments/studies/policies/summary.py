@@ -78,7 +78,7 @@ class PolicySummary(Figures, frozen=True, kw_only=True):
     """The training jobs beside the episodes.  Costs include their value, spread over the requests."""
 
 
-class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
     """The learned policy against the best heuristic, request by request."""
 
     policy: str
@@ -128,7 +128,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The policy against which the differences of the others are taken; None if it has no results."""
     policies: dict[str, PolicySummary]
     """Cheapest first."""
-    comparison: Comparison | None
+    comparison: HeadToHead | None
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
 

@@ -51,7 +51,7 @@ MAX_NEIGHBOUR_PER_S = 300.0
 """The highest rate that this process sends without disturbing the nodes on a small host."""
 
 
-class Trial(msgspec.Struct, frozen=True, kw_only=True):
+class TechniqueTrial(msgspec.Struct, frozen=True, kw_only=True):
     """One setting of a technique, with the same decision for every request."""
 
     scenario: Scenario
@@ -64,8 +64,8 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     what: str
     """The effect of "on", as text."""
-    off: Trial
-    on: Trial
+    off: TechniqueTrial
+    on: TechniqueTrial
 
     @property
     def policy_names(self) -> tuple[str, str]:
@@ -100,7 +100,9 @@ def decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Tech
     split = _best_split(cost_model)
 
     def technique(name: str, what: str, off: Decision, on: Decision) -> Technique:
-        return Technique(name=name, what=what, off=Trial(scenario=scenario, decision=off), on=Trial(scenario=scenario, decision=on))
+        return Technique(
+            name=name, what=what, off=TechniqueTrial(scenario=scenario, decision=off), on=TechniqueTrial(scenario=scenario, decision=on)
+        )
 
     shown = [technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
     if home.exit:
@@ -128,7 +130,7 @@ def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techniqu
 
     def technique(name: str, what: str, decision: Decision, inputs: InputsConfig, tier: Tier, **on: object) -> Technique:
         off = replace(bare, workload=replace(bare.workload, inputs=inputs))
-        return _of_tier(name, what, Trial(scenario=off, decision=decision), tier, **on)
+        return _of_tier(name, what, TechniqueTrial(scenario=off, decision=decision), tier, **on)
 
     popular = InputsConfig(zipf_exponent=POPULARITY, frames_per_picture=FRAMES_PER_PICTURE)
     noisy = replace(popular, perturbation="noise")
@@ -156,7 +158,7 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
             topology = replace(topology, num_edges=num_edges, neighbour=BETWEEN_EDGES)
         off = replace(scenario, topology=topology, background=background)
         words = f"{what}; another tenant sends {rate_per_s:.0f} requests/s ({rate_per_s * job_s:.0%} of the edge)"
-        return _of_tier(name, words, Trial(scenario=off, decision=away), "edge", **on)
+        return _of_tier(name, words, TechniqueTrial(scenario=off, decision=away), "edge", **on)
 
     own_per_s = scenario.workload.rate_per_s
     tenants = TenancyConfig(tenants=(TenantConfig(name=DEFAULT_TENANT), TenantConfig(name=NEIGHBOUR)))
@@ -178,7 +180,7 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
     )
 
 
-def _of_tier(name: str, what: str, off: Trial, tier: Tier, **on: object) -> Technique:
+def _of_tier(name: str, what: str, off: TechniqueTrial, tier: Tier, **on: object) -> Technique:
     """The technique that is switched on by these keys of a tier."""
     topology = off.scenario.topology
     switched = replace(topology, **{tier: replace(topology.tier(tier), **on)})

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 from PIL import Image
 
+from drlctl.experiments.studies.video.knobs import SCALES
 from drlctl.runtime.errors import InvalidInput
 
 CELL = 16
@@ -44,7 +45,12 @@ def whole(shape: tuple[int, int]) -> Region:
 
 
 def cut_out(frame: Image.Image, region: Region, scale: int) -> np.ndarray:
-    """Crop a region of an RGB frame and average `scale` by `scale` pixels: uint8 [1, 3, H, W]."""
+    """Crop a region of an RGB frame and average `scale` by `scale` pixels: uint8 [1, 3, H, W].
+
+    Raises InvalidInput for a scale that is not in SCALES.
+    """
+    if scale not in SCALES:
+        raise InvalidInput(f"scale must be one of {SCALES}, got {scale}")
     left, top = region.left * CELL, region.top * CELL
     box = (left, top, left + region.columns * CELL, top + region.rows * CELL)
     return np.ascontiguousarray(np.asarray(frame.reduce(scale, box=box)).transpose(2, 0, 1)[None])

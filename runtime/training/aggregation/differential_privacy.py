@@ -56,6 +56,11 @@ def private_mean(
     return np.asarray((total + noise) / num_expected).astype(np.float32)
 
 
+def _log_sum_exp(terms: Sequence[float]) -> float:
+    largest = max(terms)
+    return largest + math.log(math.fsum(math.exp(term - largest) for term in terms))
+
+
 def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int) -> float:
     """Renyi DP of one round of the sampled Gaussian at an integer order >= 2; inf without noise.
 
@@ -69,10 +74,15 @@ def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int)
         return order / (2.0 * noise_multiplier**2)
     log_q, log_p = math.log(sampling_fraction), math.log1p(-sampling_fraction)
     terms = [
-        math.log(math.comb(order, k)) + k * log_q + (order - k) * log_p + (k * k - k) / (2.0 * noise_multiplier**2)
+        math.lgamma(order + 1)
+        - math.lgamma(k + 1)
+        - math.lgamma(order - k + 1)
+        + k * log_q
+        + (order - k) * log_p
+        + (k * k - k) / (2.0 * noise_multiplier**2)
         for k in range(order + 1)
     ]
-    return max(0.0, float(np.logaddexp.reduce(terms)) / (order - 1))
+    return max(0.0, _log_sum_exp(terms) / (order - 1))
 
 
 def account(config: PrivacyConfig, releases: Mapping[float, int]) -> float:

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.training.compress.dgc import DeepGradientCompression
-from drlctl.runtime.training.compress.interface import Compressor, ErrorFeedback
+from drlctl.runtime.training.compress.interface import ErrorFeedback, UpdateCompressor
 from drlctl.runtime.training.compress.quantisers import Qsgd, Sign, Uncompressed
-from drlctl.runtime.training.compress.sparse import RandomK, TopK
+from drlctl.runtime.training.compress.sparse import LargestK, RandomK
 
-COMPRESSORS: dict[str, Compressor] = {
+COMPRESSORS: dict[str, UpdateCompressor] = {
     "dgc": DeepGradientCompression(),
     "dgc+qsgd8": DeepGradientCompression(values=Qsgd(8)),
-    "identity": Compressor(Uncompressed()),
-    "qsgd2": Compressor(Qsgd(2, bucket_elements=64)),
-    "qsgd4": Compressor(Qsgd(4)),
-    "qsgd8": Compressor(Qsgd(8)),
-    "randomk1": Compressor(RandomK(0.01)),
-    "randomk10": Compressor(RandomK(0.10)),
+    "identity": UpdateCompressor(Uncompressed()),
+    "qsgd2": UpdateCompressor(Qsgd(2, bucket_elements=64)),
+    "qsgd4": UpdateCompressor(Qsgd(4)),
+    "qsgd8": UpdateCompressor(Qsgd(8)),
+    "randomk1": UpdateCompressor(RandomK(0.01)),
+    "randomk10": UpdateCompressor(RandomK(0.10)),
     "sign+ef": ErrorFeedback(Sign()),
-    "topk1+ef": ErrorFeedback(TopK(0.01)),
-    "topk1+qsgd4+ef": ErrorFeedback(TopK(0.01, Qsgd(4, bucket_elements=64))),
-    "topk1+sign+ef": ErrorFeedback(TopK(0.01, Sign())),
-    "topk10+ef": ErrorFeedback(TopK(0.10)),
-    "topk10+qsgd4+ef": ErrorFeedback(TopK(0.10, Qsgd(4, bucket_elements=64))),
-    "topk2+qsgd4+ef": ErrorFeedback(TopK(0.02, Qsgd(4, bucket_elements=64))),
-    "topk3+sign+ef": ErrorFeedback(TopK(0.03, Sign())),
+    "topk1+ef": ErrorFeedback(LargestK(0.01)),
+    "topk1+qsgd4+ef": ErrorFeedback(LargestK(0.01, Qsgd(4, bucket_elements=64))),
+    "topk1+sign+ef": ErrorFeedback(LargestK(0.01, Sign())),
+    "topk10+ef": ErrorFeedback(LargestK(0.10)),
+    "topk10+qsgd4+ef": ErrorFeedback(LargestK(0.10, Qsgd(4, bucket_elements=64))),
+    "topk2+qsgd4+ef": ErrorFeedback(LargestK(0.02, Qsgd(4, bucket_elements=64))),
+    "topk3+sign+ef": ErrorFeedback(LargestK(0.03, Sign())),
 }
 """Name -> compressor. The number is bits after qsgd, and the density in percent after topk and randomk. `+ef` means error feedback.
 
@@ -34,7 +34,7 @@ Buckets are smaller where there are few levels or all values are large, because 
 """
 
 
-def find_compressor(name: str, num_rounds: int) -> Compressor:
+def find_compressor(name: str, num_rounds: int) -> UpdateCompressor:
     """The compressor of that name, for a job of `num_rounds` rounds. Raises InvalidConfig, which lists the names."""
     compressor = COMPRESSORS.get(name)
     if compressor is None:

@@ -18,8 +18,15 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.runtime.training.compress.interface import Compressed, Compressor, CompressorState, Operator, check_finite, check_update
-from drlctl.runtime.training.compress.sparse import TopK
+from drlctl.runtime.training.compress.interface import (
+    CompressedUpdate,
+    CompressorState,
+    Operator,
+    UpdateCompressor,
+    check_finite,
+    check_update,
+)
+from drlctl.runtime.training.compress.sparse import LargestK
 
 WARM_UP_DENSITIES = (0.25, 0.0625, 0.015625, 0.004)
 """Sparsity 75 %, 93.75 %, 98.4375 % and 99.6 % in the stages before the final one. Source: Lin et al., section 3.3."""
@@ -30,7 +37,7 @@ MAX_ROUNDS_PER_STAGE = 10
 """Limits the warm-up of jobs above 900 rounds, and of jobs that run until they are stopped. Our choice."""
 
 
-class DeepGradientCompression(Compressor):
+class DeepGradientCompression(UpdateCompressor):
     """Top-k of the accumulated velocity. `values` may quantise the sent values; the quantisation error stays in v."""
 
     def __init__(
@@ -45,7 +52,7 @@ class DeepGradientCompression(Compressor):
         if not 0 <= momentum < 1 or rounds_per_stage < 1:
             raise ValueError(f"momentum must be in [0, 1) and rounds_per_stage >= 1, got {momentum} and {rounds_per_stage}")
         self._momentum, self._rounds_per_stage = momentum, rounds_per_stage
-        self._stages = tuple(TopK(each, values) for each in (*warm_up, density))
+        self._stages = tuple(LargestK(each, values) for each in (*warm_up, density))
         super().__init__(max(self._stages, key=lambda stage: stage.density))  # decodes any stage: a receiver may not know the round
 
     def start(self, num_elements: int) -> CompressorState:
@@ -53,8 +60,8 @@ class DeepGradientCompression(Compressor):
         zeros = np.zeros(num_elements, dtype=np.float32)
         return CompressorState(num_elements=num_elements, residual=zeros, momentum=zeros)
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[Compressed, CompressorState]:
-        """See `Compressor.compress`. `state.round_number` determines the density."""
+    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
+        """See `UpdateCompressor.compress`. `state.round_number` determines the density."""
         check_update(vector, state)
         velocity = np.float32(self._momentum) * state.momentum + vector
         accumulated = state.residual + velocity
@@ -72,6 +79,6 @@ class DeepGradientCompression(Compressor):
         adapted._rounds_per_stage = min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE)
         return adapted
 
-    def stage(self, round_number: int) -> TopK:
+    def stage(self, round_number: int) -> LargestK:
         """The operator of a round."""
         return self._stages[min(round_number // self._rounds_per_stage, len(self._stages) - 1)]

@@ -1,7 +1,7 @@
 """Interfaces of compressors, the sender's state, and error feedback.
 
-    Operator     vector -> frames, stateless: quantisation, sparsification, or one inside the other
-    Compressor   an operator with state between rounds: none, its error, or the momentum as well
+    Operator           vector -> frames, stateless: quantisation, sparsification, or one inside the other
+    UpdateCompressor   an operator with state between rounds: none, its error, or the momentum as well
 
 The job gives the compressor's name, so headers contain only parameters that depend on the values. The state is returned, not changed in
 place, so that a sender whose message failed can continue from the old one.
@@ -61,7 +61,7 @@ def load_state(data: bytes) -> CompressorState:
     return CompressorState(num_elements=num_elements, round_number=round_number, residual=residual, momentum=momentum)
 
 
-class Compressed(msgspec.Struct, frozen=True, kw_only=True):
+class CompressedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     """One compressed update."""
 
     header: TensorHeader
@@ -74,11 +74,11 @@ class Operator(Protocol):
     num_frames: int
     """Frames of every encoded vector."""
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """Encode finite values. `rng` is the source of randomness."""
         ...
 
-    def decode(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Decode float32 [num_elements]. Raises MalformedMessage. Allocates at most a small multiple of the vector's bytes."""
         ...
 
@@ -98,7 +98,7 @@ def check_finite(vector: np.ndarray) -> None:
         raise InvalidTensor("an update has infinities or NaN; lower the learning rate or clip the gradients")
 
 
-def check_received(compressed: Compressed, num_frames: int) -> None:
+def check_received(compressed: CompressedUpdate, num_frames: int) -> None:
     """Raise MalformedMessage for another number of frames."""
     if len(compressed.frames) != num_frames:
         raise MalformedMessage(f"expected {num_frames} frames, got {len(compressed.frames)}")
@@ -125,7 +125,7 @@ def read_floats(frame: Frame, count: int) -> np.ndarray:
 # Source: Karimireddy et al., ICML 2019 (arXiv:1901.09847), algorithm 2.
 
 
-class Compressor:
+class UpdateCompressor:
     """An operator as senders and receivers use it. The caller keeps the `CompressorState`.
 
     This class remembers nothing between rounds, which suits exact and unbiased operators.
@@ -138,7 +138,7 @@ class Compressor:
         """The state before the first round."""
         return CompressorState(num_elements=num_elements)
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[Compressed, CompressorState]:
+    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
         """Compress float32 [n]. Use the returned state once the message is sent.
 
         Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
@@ -147,24 +147,24 @@ class Compressor:
         compressed = self._operator.encode(vector, rng)
         return compressed, msgspec.structs.replace(state, round_number=state.round_number + 1)
 
-    def decompress(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decompress(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Decode float32 [num_elements]. Raises MalformedMessage. Allocates no more than `Operator.decode`."""
         return self._operator.decode(compressed, num_elements)
 
-    def for_rounds(self, num_rounds: int) -> Compressor:
+    def for_rounds(self, num_rounds: int) -> UpdateCompressor:
         """The same compressor with its schedule, if it has one, adapted to a job of `num_rounds` >= 1 rounds."""
         return self
 
 
-class ErrorFeedback(Compressor):
+class ErrorFeedback(UpdateCompressor):
     """Adds the accumulated compression error to each update. For contractions, biased or not."""
 
     def start(self, num_elements: int) -> CompressorState:
         """Zero error."""
         return CompressorState(num_elements=num_elements, residual=np.zeros(num_elements, dtype=np.float32))
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[Compressed, CompressorState]:
-        """See `Compressor.compress`. The residual is the difference from the vector that the receiver will decode."""
+    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
+        """See `UpdateCompressor.compress`. The residual is the difference from the vector that the receiver will decode."""
         check_update(vector, state)
         corrected = vector + state.residual
         check_finite(corrected)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
-from drlctl.runtime.training.compress.interface import Compressed, check_received, read_floats
+from drlctl.runtime.training.compress.interface import CompressedUpdate, check_received, read_floats
 from drlctl.runtime.transport.codecs.interface import AS_IS, parameters_of
 from drlctl.runtime.transport.codecs.raw import AsIs, Frame, write_raw
 
@@ -25,11 +25,11 @@ class Uncompressed:
 
     num_frames = 1
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """One frame. Uses no randomness."""
-        return Compressed(header=AS_IS, frames=(write_raw(np.ascontiguousarray(vector)),))
+        return CompressedUpdate(header=AS_IS, frames=(write_raw(np.ascontiguousarray(vector)),))
 
-    def decode(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """A read-only view of the frame."""
         check_received(compressed, self.num_frames)
         parameters_of(compressed.header, AsIs)
@@ -102,7 +102,7 @@ class Qsgd:
             raise ValueError(f"qsgd needs 2, 4 or 8 bits and bucket_elements >= 1, got {bits} and {bucket_elements}")
         self._bits, self._bucket, self._num_levels = bits, bucket_elements, 2 ** (bits - 1) - 1
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """B bits per element and a float32 per bucket. Raises InvalidTensor if a norm exceeds float32."""
         norms = np.sqrt(bucket_sums(np.square(vector, dtype=np.float64), self._bucket))
         if norms.max(initial=0.0) > _LARGEST:
@@ -113,9 +113,9 @@ class Qsgd:
         scaled += rng.random(vector.size, dtype=np.float32)
         levels = np.minimum(scaled.astype(np.int16), self._num_levels)
         signed = np.where(np.signbit(vector), -levels, levels) + self._num_levels
-        return Compressed(header=AS_IS, frames=(scales.tobytes(), pack(signed.astype(np.uint8), self._bits)))
+        return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack(signed.astype(np.uint8), self._bits)))
 
-    def decode(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Norm times level over s. No value exceeds the norm."""
         check_received(compressed, self.num_frames)
         parameters_of(compressed.header, AsIs)
@@ -150,14 +150,14 @@ class Sign:
             raise ValueError(f"bucket_elements must be >= 1, got {bucket_elements}")
         self._bucket = bucket_elements
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """One bit per element and a float32 per bucket. Uses no randomness."""
         sums = bucket_sums(np.abs(vector), self._bucket)
         sizes = bucket_sums(np.ones(vector.size, dtype=np.float32), self._bucket)
         scales = (sums / sizes).astype(np.float32)
-        return Compressed(header=AS_IS, frames=(scales.tobytes(), pack((vector < 0).view(np.uint8), 1)))
+        return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack((vector < 0).view(np.uint8), 1)))
 
-    def decode(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Plus or minus the bucket's scale."""
         check_received(compressed, self.num_frames)
         parameters_of(compressed.header, AsIs)

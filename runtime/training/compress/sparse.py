@@ -10,7 +10,7 @@ import math
 import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.training.compress.interface import Compressed, Operator, check_finite, check_received
+from drlctl.runtime.training.compress.interface import CompressedUpdate, Operator, check_finite, check_received
 from drlctl.runtime.training.compress.quantisers import Uncompressed
 from drlctl.runtime.transport.codecs.interface import AS_IS, parameters_of
 from drlctl.runtime.transport.codecs.raw import Sparse, TensorHeader
@@ -31,34 +31,34 @@ class _Sparsifier:
         """k = ceil(density n)."""
         return min(num_elements, math.ceil(self.density * num_elements))
 
-    def decode(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """The kept values at their positions, 0 elsewhere."""
         check_received(compressed, self.num_frames)
         num_kept = parameters_of(compressed.header, Sparse).num_kept
         if num_kept > self.num_kept(num_elements):
             raise MalformedMessage(f"expected at most {self.num_kept(num_elements)} of {num_elements} elements, got {num_kept}")
-        values = self._values.decode(Compressed(header=AS_IS, frames=compressed.frames[1:]), num_kept)
+        values = self._values.decode(CompressedUpdate(header=AS_IS, frames=compressed.frames[1:]), num_kept)
         dense = np.zeros(num_elements, dtype=np.float32)
         dense[read_mask(compressed.frames[0], num_kept, num_elements)] = values
         return dense
 
-    def kept(self, compressed: Compressed, num_elements: int) -> np.ndarray:
+    def kept(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """bool [num_elements]: the elements that were sent."""
         return read_mask(compressed.frames[0], parameters_of(compressed.header, Sparse).num_kept, num_elements)
 
-    def _write(self, mask: np.ndarray, values: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def _write(self, mask: np.ndarray, values: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         inner = self._values.encode(values, rng)
         header = TensorHeader(parameters=Sparse(num_kept=values.size))
-        return Compressed(header=header, frames=(write_mask(mask), *inner.frames))
+        return CompressedUpdate(header=header, frames=(write_mask(mask), *inner.frames))
 
 
-class TopK(_Sparsifier):
-    """The k largest magnitudes, a contraction: ||C(v) - v||^2 <= (1 - k/n) ||v||^2. Zeros are never sent.
+class LargestK(_Sparsifier):
+    """Top-k: the k largest magnitudes, a contraction: ||C(v) - v||^2 <= (1 - k/n) ||v||^2. Zeros are never sent.
 
     Source: Stich, Cordonnier, Jaggi, "Sparsified SGD with Memory", NeurIPS 2018 (arXiv:1809.07599), definition 2.1.
     """
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """Among equal magnitudes, the first are kept."""
         mask = largest(vector, self.num_kept(vector.size))
         return self._write(mask, vector[mask], rng)
@@ -68,10 +68,10 @@ class RandomK(_Sparsifier):
     """k elements drawn without replacement and multiplied by n/k: unbiased, variance (n/k - 1) ||v||^2.
 
     Sends the indices instead of the seed, because numpy does not guarantee the same draws in every version.
-    Source: Stich et al. 2018 (see TopK), definition 2.1; Wangni et al., NeurIPS 2018 (arXiv:1710.09854), for the scaling.
+    Source: Stich et al. 2018 (see LargestK), definition 2.1; Wangni et al., NeurIPS 2018 (arXiv:1710.09854), for the scaling.
     """
 
-    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> Compressed:
+    def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """Raises InvalidTensor if a scaled value exceeds float32."""
         kept = self.num_kept(vector.size)
         mask = np.zeros(vector.size, dtype=np.bool_)

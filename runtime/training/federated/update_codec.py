@@ -13,7 +13,7 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.aggregation.update import Update, find_defect
 from drlctl.runtime.training.compress import find_compressor
-from drlctl.runtime.training.compress.interface import Compressed, CompressorState, check_finite, load_state, save_state
+from drlctl.runtime.training.compress.interface import CompressedUpdate, CompressorState, check_finite, load_state, save_state
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 from drlctl.runtime.training.tau.sketch import Sketch
@@ -75,7 +75,7 @@ class UpdateCodec:
             gradient = tensors.pop() if contribution.estimate is not None and tensors else None
             statistics = self._take_statistics(tensors)
             parameters = msgspec.msgpack.decode(contribution.parameters, type=TensorHeader)
-            compressed = Compressed(header=parameters, frames=tuple(tensor.data.cast("B") for tensor in tensors))
+            compressed = CompressedUpdate(header=parameters, frames=tuple(tensor.data.cast("B") for tensor in tensors))
             delta = self._compressor.decompress(compressed, self._num_trained)
             delta = np.concatenate([delta, statistics]) if statistics.size else delta
         except (DrlctlError, msgspec.MsgspecError, ValueError, TypeError) as exc:

@@ -13,7 +13,7 @@ from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.experiments.running.rollout import Episode, RemotePolicy, run_episode, run_side_by_side
+from drlctl.experiments.running.rollout import PlayedEpisode, RemotePolicy, run_episode, run_side_by_side
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session
@@ -48,7 +48,7 @@ def learned(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
         yield RemotePolicy(name="learned", endpoint=running.address)
 
 
-def check(episode: Episode) -> None:
+def check(episode: PlayedEpisode) -> None:
     """Check that every request has the decision of its device's controller."""
     assert sorted(outcome.request_id for outcome in episode.outcomes) == list(range(SCENARIO.workload.num_requests))
     assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {("ok", "controller")}

@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec
 
 from drlctl.envs.scenario import EvaluationConfig, load_scenario
-from drlctl.experiments.studies.techniques.trials import Technique, Trial
+from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.spec.options import default_name
 from drlctl.workflows.studies.techniques import NUM_BLOCKS, in_blocks, in_turns
 
 
 def make_technique(name: str) -> Technique:
-    trial = Trial(scenario=load_scenario("calm"), decision=Decision(model="digits-cnn", variant="fp32", cuts=(7, 7), exit=2))
+    trial = TechniqueTrial(scenario=load_scenario("calm"), decision=Decision(model="digits-cnn", variant="fp32", cuts=(7, 7), exit=2))
     return Technique(name=name, what="", off=trial, on=trial)
 
 

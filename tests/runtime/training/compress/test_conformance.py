@@ -11,7 +11,7 @@ from hypothesis.extra.numpy import arrays
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, MalformedMessage
 from drlctl.runtime.training.compress import COMPRESSORS, find_compressor
-from drlctl.runtime.training.compress.interface import Compressed, load_state, save_state
+from drlctl.runtime.training.compress.interface import CompressedUpdate, load_state, save_state
 from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHeader
 
 VECTORS = arrays(np.float32, st.integers(0, 700), elements=st.floats(-1e6, 1e6, width=32))
@@ -37,7 +37,7 @@ def test_it_reads_what_it_wrote(name: str, vector: np.ndarray, seed: int) -> Non
     compressor = COMPRESSORS[name]
     compressed, state = compressor.compress(vector, compressor.start(vector.size), np.random.default_rng(seed))
     header = msgspec.msgpack.decode(msgspec.msgpack.encode(compressed.header), type=TensorHeader)
-    read = compressor.decompress(Compressed(header=header, frames=compressed.frames), vector.size)
+    read = compressor.decompress(CompressedUpdate(header=header, frames=compressed.frames), vector.size)
     assert read.shape == vector.shape
     assert read.dtype == np.float32
     assert np.isfinite(read).all()
@@ -82,7 +82,7 @@ def test_garbage_is_refused_or_read_never_worse(name: str, data: st.DataObject, 
     frames = data.draw(st.sampled_from([frames, frames[:-1], (*frames, b"")]))
     header = data.draw(st.one_of(st.just(honest.header), HEADERS))
     try:
-        read = compressor.decompress(Compressed(header=header, frames=frames), size)
+        read = compressor.decompress(CompressedUpdate(header=header, frames=frames), size)
     except MalformedMessage:
         return
     assert read.shape == (size,)

@@ -8,8 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidCheckpoint
-from drlctl.runtime.training.compress import COMPRESSORS, find_compressor, load_state, save_state
+from drlctl.runtime.training.compress import COMPRESSORS, find_compressor
 from drlctl.runtime.training.compress.dgc import FINAL_DENSITY, WARM_UP_DENSITIES, DeepGradientCompression
+from drlctl.runtime.training.compress.interface import load_state, save_state
 from drlctl.runtime.training.compress.quantisers import Qsgd
 
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.training.compress.interface import Compressed, Operator
+from drlctl.runtime.training.compress.interface import CompressedUpdate, Operator
 from drlctl.runtime.training.compress.quantisers import Qsgd, Sign, pack, unpack
-from drlctl.runtime.training.compress.sparse import RandomK, TopK
+from drlctl.runtime.training.compress.sparse import LargestK, RandomK
 
 VECTORS = arrays(np.float32, st.integers(1, 300), elements=st.floats(-1000, 1000, width=32))
 
@@ -44,7 +44,7 @@ def test_qsgd_is_off_by_less_than_a_level(bits: int, num_levels: int, vector: np
 @given(vector=VECTORS, density=st.floats(0.01, 1))
 def test_topk_contracts(vector: np.ndarray, density: float) -> None:
     """||C(v) - v||^2 <= (1 - k/n) ||v||^2, and kept values are exact."""
-    operator, exact = TopK(density), vector.astype(np.float64)
+    operator, exact = LargestK(density), vector.astype(np.float64)
     read = compressed_once(operator, vector)
     share = 1 - operator.num_kept(vector.size) / vector.size
     assert np.sum((read - exact) ** 2) <= share * np.sum(exact**2) * (1 + 1e-9)
@@ -81,7 +81,7 @@ def test_a_level_or_norm_that_nobody_writes_is_refused() -> None:
     norm, levels = (bytes(frame) for frame in good.frames)
     for frames in [(norm, b"\xff\x0f"), (np.float32(-1).tobytes(), levels), (norm, levels[:1] + b"\xff"), (norm[:3], levels)]:
         with pytest.raises(MalformedMessage):
-            Qsgd(4).decode(Compressed(header=good.header, frames=frames), 3)
+            Qsgd(4).decode(CompressedUpdate(header=good.header, frames=frames), 3)
 
 
 def test_bytes_are_those_of_the_frames() -> None:
@@ -90,4 +90,4 @@ def test_bytes_are_those_of_the_frames() -> None:
     """
     vector = np.random.default_rng(0).normal(size=1000).astype(np.float32)
     assert sum(map(len, Qsgd(4).encode(vector, np.random.default_rng(0)).frames)) == 8 + 500
-    assert 48 <= sum(map(len, TopK(0.01).encode(vector, np.random.default_rng(0)).frames)) <= 40 + 11
+    assert 48 <= sum(map(len, LargestK(0.01).encode(vector, np.random.default_rng(0)).frames)) <= 40 + 11

@@ -18,7 +18,8 @@ from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
-from drlctl.runtime.training.compress import COMPRESSORS, CompressorState, save_state
+from drlctl.runtime.training.compress import COMPRESSORS
+from drlctl.runtime.training.compress.interface import CompressorState, save_state
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Decoded
 from drlctl.runtime.training.federated.update_codec import MEMORY_NAME, UpdateCodec
