@@ -20,9 +20,10 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import Examples, load_examples
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.profiling.codecs import time_codec
 from drlctl.runtime.transport.codecs import CODECS
-from drlctl.runtime.transport.codecs.measuring import CodecCost, measure_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
+from drlctl.runtime.transport.frames import num_bytes
 
 LOSSLESS = [name for name in CODECS if name.startswith(IDENTITY)]
 """The codecs to compare on integer tensors, which lossy codecs do not change."""
@@ -55,16 +56,22 @@ def lines(engine: Engine, variant: str, cut: int, examples: Examples) -> Iterato
     reference = accuracy(IDENTITY)
     zeros = np.mean([np.mean(tensor == 0) for sample in samples for tensor in sample])
     dtypes = "+".join(sorted({tensor.dtype.name for tensor in samples[0]}))
+    raw_bytes = mean_bytes(IDENTITY, samples)
     for codec in CODECS if "float" in dtypes else LOSSLESS:
-        cost = measure_codec(codec, samples)
         points = 100.0 * (accuracy(codec) - reference)
-        yield f"{variant:8}{cut:4}{dtypes:>9}{zeros:7.0%}{cost.raw_bytes.mean():8.0f}  {codec:14}" + columns(cost, points)
+        yield f"{variant:8}{cut:4}{dtypes:>9}{zeros:7.0%}{raw_bytes:8.0f}  {codec:14}" + columns(codec, samples, points)
 
 
-def columns(cost: CodecCost, points: float) -> str:
+def columns(codec: str, samples: list[list[np.ndarray]], points: float) -> str:
     """The codec's columns of a row."""
-    share = cost.num_bytes.sum() / cost.raw_bytes.sum()
-    return f"{share:7.1%}{np.median(cost.encode_s) * 1e6:11.1f}{np.median(cost.decode_s) * 1e6:11.1f}{points:+8.2f}"
+    share = mean_bytes(codec, samples) / mean_bytes(IDENTITY, samples)
+    encode_s, decode_s = time_codec(codec, samples)
+    return f"{share:7.1%}{encode_s * 1e6:11.1f}{decode_s * 1e6:11.1f}{points:+8.2f}"
+
+
+def mean_bytes(codec: str, samples: list[list[np.ndarray]]) -> float:
+    """Mean size of a sample's frames, without the header of the message."""
+    return float(np.mean([num_bytes(pack(sample, codec).frames) for sample in samples]))
 
 
 if __name__ == "__main__":

@@ -14,10 +14,12 @@ import numpy as np
 from scipy.stats import binomtest
 
 from drlctl.runtime.artifacts.examples import load_examples
-from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache, Sketcher, fingerprint
+from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache, Sketcher
+from drlctl.runtime.inference.cache.fingerprint import payload_digest
 from drlctl.runtime.inference.difficulty import difficulty_features
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.transport.codecs.payload import pack
 
 BOUNDS = (4, 8, 16, 24, 32, 48, 64)
 ASKED = Question(tenant="bench", model="digits-cnn", version="0" * 64, variant="fp32", exit=2)
@@ -30,13 +32,17 @@ def main() -> None:
     images = load_examples(model, "test").array
     print_look_ups()
     for name, work in (
-        ("digest", lambda image: fingerprint([image])),
-        ("digest and sketch", lambda image: fingerprint([image], sketcher)),
+        ("digest", lambda image: payload_digest(pack([image]))),
+        ("digest and sketch", lambda image: fingerprint(image, sketcher)),
         ("difficulty features", difficulty_features),
         ("full model", lambda image: engine.run("fp32", 0, engine.manifest.num_stages, 2, [image])),
     ):
         print(f"{name:20} {1e6 * median_s(work, list(images)):7.0f} us per image")
     print_errors(engine, sketcher, images, model)
+
+
+def fingerprint(image: np.ndarray, sketcher: Sketcher) -> Fingerprint:
+    return Fingerprint(digest=payload_digest(pack([image])), sketch=sketcher.sketch([image]))
 
 
 def print_look_ups() -> None:
@@ -62,7 +68,7 @@ def print_errors(engine: Engine, sketcher: Sketcher, images: np.ndarray, model: 
     for name, perturb in PERTURBATIONS.items():
         stream = [*images, *(perturb(image, np.random.default_rng((7, index))) for index, image in enumerate(images))]
         answers = np.array([engine.run("fp32", 0, engine.manifest.num_stages, 2, [image])[0].argmax() for image in stream])
-        keys = [fingerprint([image], sketcher) for image in stream]
+        keys = [fingerprint(image, sketcher) for image in stream]
         for bound in BOUNDS:
             correct = similar_hits(keys, answers, bound)
             num_wrong = correct.count(False)

@@ -16,7 +16,7 @@ from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_to
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, NotNegative
-from drlctl.runtime.topology import FETCHING_KEYS, LOADING_KEYS, LOOKING_KEYS, REPORTING_KEYS, SHARING_KEYS, SIDEWAYS_KEYS, Topology
+from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import allowed_names, check_files, check_networks
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 
@@ -189,9 +189,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             codecs.append(self.techniques.picture_codecs)
         topology = msgspec.to_builtins(self.topology, order="deterministic")
         for tier in TIERS:  # a profile has the costs of one request alone
-            for name in (*LOOKING_KEYS, *SHARING_KEYS, *LOADING_KEYS):
+            for name in UNPROFILED_TIER_KEYS:
                 del topology[tier][name]
-        for name in (*SIDEWAYS_KEYS, *FETCHING_KEYS, *REPORTING_KEYS):
+        for name in UNPROFILED_KEYS:
             del topology[name]
         for link in ("uplink", "wan"):
             for rate in (topology[link]["rate"], topology[link]["down_rate"]):

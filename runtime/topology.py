@@ -1,4 +1,4 @@
-"""Tiers and links as data: what stands where, how fast it is, and what of that is emulated."""
+"""The topology: tiers and links, their speeds, and which of them are emulated."""
 
 from __future__ import annotations
 
@@ -20,18 +20,9 @@ from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
-LOOKING_KEYS = ("cache", "filter", "difficulty")
-"""Keys of a tier that have inputs looked at before anything is computed."""
-SHARING_KEYS = ("tenancy", "batching", "handover")
-"""Keys of a tier that say who is served when, with whom, and on which of its nodes."""
-LOADING_KEYS = ("model_memory_bytes",)
-"""Keys of a tier that say what of the models is in memory."""
-SIDEWAYS_KEYS = ("num_edges", "neighbour", "num_devices")
-"""Keys of a topology about edges and devices beside the first."""
-FETCHING_KEYS = ("distribute",)
-"""Keys of a topology that say where models' files are."""
-REPORTING_KEYS = ("stretch", "peer_timeout_s")
-"""Keys of a topology that do not change the costs of a request."""
+UNPROFILED_TIER_KEYS = ("cache", "filter", "difficulty", "tenancy", "batching", "handover", "model_memory_bytes")
+UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s")
+"""Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
 MISSED_PERIODS = 3.2
 """Silence in periods of heartbeats after which a node is lost: three are missing, and the third is late."""
@@ -184,7 +175,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return max(STALE_S, self.silence_s) if self.peer_timeout_s is None else self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
-        """The same without looking at inputs, every model in memory, one device, and one edge that does all itself: for profiles."""
+        """The topology for profiles: one device and one edge, all models in memory, and no cache, filter, predictor or hand-over."""
         plain = {"cache": None, "filter": None, "difficulty": False, "handover": None, "model_memory_bytes": None}
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
         return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud, num_devices=1, num_edges=1, distribute=False)
@@ -199,7 +190,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return (self.device, self.edge, self.cloud)[TIERS.index(tier)]
 
     def loads_late(self, tier: Tier) -> bool:
-        """Whether that tier's nodes load, or fetch, what they need when they need it: not everything is in memory from the start."""
+        """Whether that tier's nodes load or fetch model files on demand, instead of at their start."""
         return self.tier(tier).model_memory_bytes is not None or self.fetches(tier)
 
     def fetches(self, tier: Tier) -> bool:

@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, Unknown
 from drlctl.runtime.messages import TIERS, Decision, FitJob, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.requests import Requests
+from drlctl.runtime.profiling.requests import RequestSender
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.session import Session
@@ -84,7 +84,7 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
         variant, notices = min(manifest.variants), [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
         with Session(context, found["device"]) as device:
             in_cloud = Decision(model=manifest.model, variant=variant, cuts=(0, 0), exit=0)
-            Requests(device, load_sample(model_dir, "test")).send(in_cloud)
+            RequestSender(device, load_sample(model_dir, "test")).send(in_cloud)
             notices += _distance_notice(device, scenario.topology.decision_budget_s)
         for tier in needed:
             with Session(context, found[tier]) as session:

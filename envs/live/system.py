@@ -50,7 +50,8 @@ from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.frames import Frame, from_frames, to_frames
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker

@@ -324,7 +324,7 @@ def payload_bytes(specs: Iterable[TensorSpec]) -> int:
     return sum(map(raw_bytes, specs))
 
 
-def segment_key(start: int, stop: int, exit: int | None) -> str:
+def segment_key(start: int, stop: int, exit: int | None = None) -> str:
     """Name of a segment: "2-5", or "2-5x1" with the head of exit 1."""
     return f"{start}-{stop}" if exit is None else f"{start}-{stop}x{exit}"
 

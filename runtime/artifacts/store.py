@@ -15,6 +15,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -161,7 +162,9 @@ class ArtifactStore:
 
     def _touch(self, path: Path) -> None:
         if path.parent == self._directory:
-            _set_used(path, self._clock_ns())
+            at_ns = self._clock_ns()
+            with suppress(OSError):  # another process evicted or owns it; it then only seems to be used less recently
+                os.utime(path, ns=(at_ns, at_ns))
 
 
 class StoredModel:
@@ -196,13 +199,6 @@ def _files_in(folder: Path) -> Iterator[tuple[str, Path]]:
     yield manifest_file(folder).sha256, folder / MANIFEST_NAME
     for file in stored_files(manifest):
         yield file.sha256, path_of(folder, file)
-
-
-def _set_used(path: Path, at_ns: int) -> None:
-    try:
-        os.utime(path, ns=(at_ns, at_ns))
-    except OSError as exc:  # another process evicted or owns it; it then only seems to be used less recently
-        log.debug("cannot mark %s as used: %s", path, exc)
 
 
 def _remove(path: Path) -> None:

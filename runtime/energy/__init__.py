@@ -1,1 +1,1 @@
-"""Energy: power models for computation and radio, and RAPL counters."""
+"""Energy: power models for computation and radio, and the counters of processors and GPUs."""

@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 
-class Counter(Protocol):
-    """An energy counter."""
+class EnergyCounter(NamedTuple):
+    """The energy counter of a processor package or a GPU."""
 
-    @property
-    def name(self) -> str:
-        """The hardware that it covers."""
-
-    @property
-    def range_joules(self) -> float:
-        """Energy after which the counter wraps around; infinite if it does not."""
-
-    def read_joules(self) -> float:
-        """The counter. Raises OSError if it cannot be read, ValueError if it is not a number."""
+    name: str
+    read_joules: Callable[[], float]
+    """Raises OSError if the counter cannot be read, ValueError if it is not a number."""
+    range_joules: float = math.inf
+    """Energy after which the counter wraps around."""
 
 
 class HostEnergy(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,49 +34,39 @@ class HostEnergy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EnergyMeter:
-    """Measures energy from `start` on. `unavailable` is the reason if there are no counters."""
+    """Measures energy from its creation on.
 
-    def __init__(self, counters: Sequence[Counter], unavailable: str, scope: str) -> None:
-        """`scope` is the end of the note "measured by ..."; {names} stands for the names of the counters."""
-        self.counters, self.unavailable, self._scope = counters, unavailable, scope
-        self._total_joules, self._started_s = 0.0, 0.0
-        self._last_joules: list[float] = []
-        self.start()
+    `find` returns the counters, or raises OSError with the reason why there are none.
+    `scope` is the end of the note "measured by ..."; {names} stands for the names of the counters.
+    """
 
-    def start(self) -> None:
-        """Start a measurement."""
-        self.update()
-        self._total_joules, self._started_s = 0.0, time.perf_counter()
-
-    def update(self) -> None:
-        """Add the energy since the last update. Call at least once per wrap, with RAPL typically 262 kJ, or 44 minutes at 100 W."""
-        if self.unavailable:
-            return
+    def __init__(self, find: Callable[[], Sequence[EnergyCounter]], scope: str) -> None:
+        self._scope = scope
+        self._total_joules = 0.0
+        self._unavailable = ""
         try:
-            now_joules = [counter.read_joules() for counter in self.counters]
+            self._counters = find()
+            self._last_joules = [counter.read_joules() for counter in self._counters]
         except (OSError, ValueError) as exc:
-            self.unavailable = f"cannot read a counter: {exc}"
-            return
-        for counter, before, now in zip(self.counters, self._last_joules or now_joules, now_joules, strict=True):
-            self._total_joules += now - before if now >= before else now - before + counter.range_joules
-        self._last_joules = now_joules
+            self._unavailable = f"only root may read {exc.filename}" if isinstance(exc, PermissionError) else str(exc)
+        self._started_s = time.perf_counter()
 
     def read(self) -> HostEnergy:
-        """The energy since `start`."""
-        self.update()
+        """The energy so far. Call at least once per wrap, with RAPL typically 262 kJ, or 44 minutes at 100 W."""
+        if not self._unavailable:
+            self._update()
         duration_s = time.perf_counter() - self._started_s
-        if self.unavailable:
-            return HostEnergy(joules=None, duration_s=duration_s, note=f"not measured: {self.unavailable}")
-        note = "measured by " + self._scope.format(names=", ".join(counter.name for counter in self.counters))
+        if self._unavailable:
+            return HostEnergy(joules=None, duration_s=duration_s, note=f"not measured: {self._unavailable}")
+        note = "measured by " + self._scope.format(names=", ".join(counter.name for counter in self._counters))
         return HostEnergy(joules=self._total_joules, duration_s=duration_s, note=note)
 
-
-M = TypeVar("M", bound=EnergyMeter)
-
-
-@contextmanager
-def metered(meter: M) -> Iterator[M]:
-    """A meter that is started before the block and updated after it."""
-    meter.start()
-    yield meter
-    meter.update()
+    def _update(self) -> None:
+        try:
+            now_joules = [counter.read_joules() for counter in self._counters]
+        except (OSError, ValueError) as exc:
+            self._unavailable = f"cannot read a counter: {exc}"
+            return
+        for counter, before, now in zip(self._counters, self._last_joules, now_joules, strict=True):
+            self._total_joules += now - before if now >= before else now - before + counter.range_joules
+        self._last_joules = now_joules

@@ -22,7 +22,6 @@ characteristics of 4G LTE networks", MobiSys 2012, sections 3 and 4.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import Any, Literal
 
 import msgspec
@@ -51,15 +50,6 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(f"expected finite at_s, num_bytes >= 0 and duration_s >= 0, got {self}")
 
 
-class Interval(msgspec.Struct, frozen=True, kw_only=True):
-    """A period in one state. Idle periods are left out, because energy is counted above idle."""
-
-    state: Literal["promotion", "active", "tail"]
-    start_s: float
-    end_s: float
-    joules: float
-
-
 def active_joules(power: RadioPower, transmission: Transmission) -> float:
     """slope * bytes + base * duration."""
     up = transmission.direction == "up"
@@ -67,39 +57,11 @@ def active_joules(power: RadioPower, transmission: Transmission) -> float:
     return slope * transmission.num_bytes + power.base_watts * transmission.duration_s
 
 
-def step(power: RadioPower, free_at_s: float, transmission: Transmission) -> tuple[float, float]:
-    """(when the radio is free after a transmission, its marginal energy in joules). `free_at_s`: when it was free before."""
-    start_s = max(transmission.at_s, free_at_s)
-    promotion_s, joules = waking(power.radio_states, min(start_s - free_at_s, LONGEST_IDLE_S))
-    return start_s + promotion_s + transmission.duration_s, joules + active_joules(power, transmission)
-
-
 def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
     """(seconds of promotion, marginal joules of promotion and tail) of a transmission `idle_s` after the last: finite floats or arrays."""
     is_asleep = idle_s > states.tail_s
     promotion_s, tail_s = is_asleep * states.promotion_s, is_asleep * states.tail_s + (1 - is_asleep) * idle_s
     return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
-
-
-def timeline(power: RadioPower, transmissions: Iterable[Transmission]) -> list[Interval]:
-    """All periods in which the radio is not idle, in order, with their energy. Includes the whole last tail."""
-    states, intervals, free_at_s = power.radio_states, list[Interval](), IDLE_SINCE_EVER
-    for transmission in transmissions:
-        start_s = max(transmission.at_s, free_at_s)
-        if free_at_s != IDLE_SINCE_EVER:
-            intervals.append(_drawn("tail", free_at_s, min(start_s, free_at_s + states.tail_s), states.tail_watts))
-        if start_s > free_at_s + states.tail_s:
-            intervals.append(_drawn("promotion", start_s, start_s + states.promotion_s, states.promotion_watts))
-            start_s += states.promotion_s
-        free_at_s = start_s + transmission.duration_s
-        intervals.append(Interval(state="active", start_s=start_s, end_s=free_at_s, joules=active_joules(power, transmission)))
-    if intervals:
-        intervals.append(_drawn("tail", free_at_s, free_at_s + states.tail_s, states.tail_watts))
-    return intervals
-
-
-def _drawn(state: Literal["promotion", "tail"], start_s: float, end_s: float, watts: float) -> Interval:
-    return Interval(state=state, start_s=start_s, end_s=end_s, joules=watts * (end_s - start_s))
 
 
 class Radio:
@@ -119,5 +81,7 @@ class Radio:
 
     def transmit(self, transmission: Transmission) -> float:
         """The marginal energy of a transmission in joules. Call in the order of the transmissions."""
-        self._free_at_s, joules = step(self.power, self._free_at_s, transmission)
-        return joules
+        start_s = max(transmission.at_s, self._free_at_s)
+        promotion_s, joules = waking(self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S))
+        self._free_at_s = start_s + promotion_s + transmission.duration_s
+        return joules + active_joules(self.power, transmission)

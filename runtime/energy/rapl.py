@@ -11,51 +11,23 @@ Source: Linux kernel documentation, "Power Capping Framework", and Documentation
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
-import msgspec
-
-from drlctl.runtime.energy.meter import EnergyMeter, HostEnergy
+from drlctl.runtime.energy.meter import EnergyCounter, EnergyMeter, HostEnergy
 
 POWERCAP = Path("/sys/class/powercap")
 
 
-class Zone(msgspec.Struct, frozen=True, kw_only=True):
-    """One processor package."""
-
-    directory: Path
-    name: str
-    range_joules: float
-    """Energy after which the counter wraps around."""
-
-    def read_joules(self) -> float:
-        """The counter. Raises OSError if it cannot be read, ValueError if it is not a number."""
-        return _read_micro(self.directory / "energy_uj")
+def rapl_meter(root: Path = POWERCAP) -> EnergyMeter:
+    """Start to measure the energy of the host's processor packages."""
+    return EnergyMeter(partial(_find_packages, root), "RAPL ({names}): the whole host with all processes and idle power")
 
 
-class RaplMeter(EnergyMeter):
-    """Measures the energy of the host's processor packages."""
-
-    def __init__(self, root: Path = POWERCAP) -> None:
-        zones: tuple[Zone, ...] = ()
-        unavailable = ""
-        try:
-            zones = find_zones(root)
-            for zone in zones:
-                zone.read_joules()
-        except PermissionError as exc:
-            unavailable = f"only root may read {exc.filename}"
-        except (OSError, ValueError) as exc:
-            unavailable = f"cannot read the counters in {root}: {exc}"
-        if not zones and not unavailable:
-            unavailable = f"no RAPL packages in {root}, as on most virtual machines"
-        super().__init__(zones, unavailable, "RAPL ({names}): the whole host with all processes and idle power")
-
-
-def find_zones(root: Path = POWERCAP) -> tuple[Zone, ...]:
+def _find_packages(root: Path) -> list[EnergyCounter]:
     """The processor packages by name. Their parts (cores, memory) and the whole platform are left out, because they would count twice.
 
-    Raises OSError or ValueError for a zone that cannot be read.
+    Raises OSError or ValueError if there is none, or if one cannot be read.
     """
     zones = []
     for directory in sorted(root.glob("intel-rapl:*")):
@@ -63,8 +35,11 @@ def find_zones(root: Path = POWERCAP) -> tuple[Zone, ...]:
         if directory.name.count(":") == 1 and name_file.is_file():
             name = name_file.read_text(encoding="ascii").strip()
             if name.startswith("package"):
-                zones.append(Zone(directory=directory, name=name, range_joules=_read_micro(directory / "max_energy_range_uj")))
-    return tuple(zones)
+                read_joules = partial(_read_micro, directory / "energy_uj")
+                zones.append(EnergyCounter(name, read_joules, _read_micro(directory / "max_energy_range_uj")))
+    if not zones:
+        raise OSError(f"no RAPL packages in {root}, as on most virtual machines")
+    return zones
 
 
 def energy_difference(modelled_joules: float, measured: HostEnergy) -> str:

@@ -1,1 +1,1 @@
-"""The host: steal time, idle processors, limits of control groups, durations of repeated jobs."""
+"""The host: its limits and steal time, logs, threads, and durations of repeated jobs."""

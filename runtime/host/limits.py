@@ -1,4 +1,4 @@
-"""Processor and memory limits from control groups, as set for containers, services and batch jobs.
+"""This host's processor, and the limits of processor time and memory from control groups, as set for containers, services and batch jobs.
 
 A process is in one group per kind of limit (version 1) or in one for all (version 2). The limits of all parent groups apply too.
 Source: cgroups(7).
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import math
 import os
+import platform
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +20,14 @@ def usable_processors() -> float:
     """Number of processors whose time this process may use."""
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(float(processors), processor_limit())
+
+
+def describe_processor(system: Path = SYSTEM) -> str:
+    """Name of the board or processor, and the cores that this process may use: `Raspberry Pi 4 Model B, 4 cores`."""
+    text = _read(system / "proc/cpuinfo")
+    names = re.findall(r"^(?:model name|Model)\s*: *(.+)$", text, re.MULTILINE)  # the board comes last
+    cores = usable_processors()
+    return f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"
 
 
 def processor_limit(system: Path = SYSTEM) -> float:
@@ -55,6 +65,6 @@ def _groups(controller: str, system: Path) -> Iterator[Path]:
 def _read(path: Path) -> str:
     """The text of a file without the line end; empty if the file does not exist."""
     try:
-        return path.read_text(encoding="utf-8").strip()
+        return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
         return ""

@@ -1,11 +1,13 @@
-"""Computations for many examples at once, in one thread per core."""
+"""Computations for many examples at once, in one thread per core that this process may use."""
 
 from __future__ import annotations
 
-import os
+import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
+
+from drlctl.runtime.host.limits import usable_processors
 
 Item = TypeVar("Item")
 Answer = TypeVar("Answer")
@@ -16,5 +18,5 @@ def map_in_threads(function: Callable[[Item], Answer], items: Iterable[Item]) ->
 
     This is faster than a loop for functions that release Python's lock for most of their time: ONNX Runtime, and Pillow's codecs.
     """
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
+    with ThreadPoolExecutor(math.ceil(usable_processors())) as pool:
         return list(pool.map(function, items))

@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages.common import Fraction, NotNegative
@@ -42,18 +43,8 @@ class BatchingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 NO_BATCHING = BatchingConfig()
 
 
-class BatchKey(msgspec.Struct, frozen=True, kw_only=True):
-    """Requests with equal keys may form a batch: they need the same segment."""
-
-    model: str
-    variant: str
-    start: int
-    stop: int
-    exit: int | None
-
-
-BatchSeconds = Callable[[BatchKey, int], float]
-"""Expected seconds for a batch of n jobs with this key. Must not decrease with n."""
+BatchSeconds = Callable[[Segment, int], float]
+"""Expected seconds for a batch of n jobs that need this segment. Must not decrease with n."""
 
 
 def affine_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> float:

@@ -132,7 +132,7 @@ def _check(entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, max_ac
 # There is a cut before every exit, so the parts are segments themselves, and nothing is computed twice.
 
 
-class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class SegmentOutput(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a segment."""
 
     tensors: list[np.ndarray]
@@ -144,7 +144,7 @@ class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 def run_segment(
     engine: Engine, variant: str, start: int, stop: int, exit: int | None, early: Sequence[int], tensors: Sequence[np.ndarray]
-) -> ExitAnswer:
+) -> SegmentOutput:
     """Compute stages [start, stop) and the head of `exit`, if any. Stop at the first of the `early` exits that is confident.
 
     Raises like `Engine.run`.
@@ -160,8 +160,8 @@ def run_segment(
         spent_s += manifest.reference_s(variant, end, end, candidate)
         position = end
         if normalised_entropy(manifest.reading.logits(logits.reshape(-1))) < manifest.variants[variant].exit_thresholds[candidate]:
-            return ExitAnswer(tensors=[logits], exit=candidate, reference_s=spent_s)
+            return SegmentOutput(tensors=[logits], exit=candidate, reference_s=spent_s)
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)
         spent_s += manifest.reference_s(variant, position, stop, exit)
-    return ExitAnswer(tensors=current, exit=exit, reference_s=spent_s)
+    return SegmentOutput(tensors=current, exit=exit, reference_s=spent_s)

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -23,7 +22,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.examples import random_tensor
-from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, VariantInfo, load_manifest, read_stored, segment_key
+from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, read_stored, segment_key
+from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
 from drlctl.runtime.inference.batching import stack, unstack
@@ -37,28 +37,8 @@ LARGE_FACTOR = 4
 """After a request with this many times the typical number of values, a session returns its spare memory."""
 
 
-class ModelFiles(Protocol):
-    """A model and its files."""
-
-    manifest: Manifest
-
-    def read(self, file: StoredFile) -> bytes:
-        """The verified content of a file. Raises UnknownModel."""
-
-
-class ModelFolder:
-    """A model folder. Raises UnknownModel if it contains no model."""
-
-    def __init__(self, directory: Path) -> None:
-        self.manifest, self._directory = load_manifest(directory), directory
-
-    def read(self, file: StoredFile) -> bytes:
-        """The verified content of a file. Raises UnknownModel."""
-        return read_stored(self._directory, file)
-
-
 class Engine:
-    """The segments of one model, from a folder or another source. Thread-safe.
+    """The segments of one model, from a folder or a store. Thread-safe.
 
     `providers` are ONNX Runtime's execution providers in the order in which they are tried (runtime/inference/providers.py). With an
     empty order, those of this host are measured on each variant, and the fastest is the first.
@@ -66,9 +46,9 @@ class Engine:
     Raises UnknownModel for a folder without a model, InvalidConfig for unknown providers.
     """
 
-    def __init__(self, source: Path | ModelFiles, num_threads: int = 1, providers: Sequence[str] = (CPU,)) -> None:
-        self._files: ModelFiles = ModelFolder(source) if isinstance(source, Path) else source
-        self.manifest = self._files.manifest
+    def __init__(self, source: Path | StoredModel, num_threads: int = 1, providers: Sequence[str] = (CPU,)) -> None:
+        self.manifest = load_manifest(source) if isinstance(source, Path) else source.manifest
+        self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
         self._num_threads = num_threads
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
         self._weights: dict[str, dict[str, ort.OrtValue]] = {}
@@ -81,7 +61,7 @@ class Engine:
         """Variant -> the execution providers that compute its loaded segments."""
         used: dict[str, set[str]] = {}
         for (variant, *_), runner in self._sessions.copy().items():
-            used.setdefault(variant, set()).add(runner.provider)
+            used.setdefault(variant, set()).add(runner.session.provider)
         return {variant: tuple(sorted(names)) for variant, names in used.items()}
 
     def preload(self, tier: Tier | None = None, variant: str | None = None) -> None:
@@ -181,12 +161,12 @@ class Engine:
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_trial_inputs, self.manifest, variant, start)
-        return Graph(f"{name}/{Path(segment.path).stem}", self._files.read(segment), weights, example, self._num_threads, info.varying)
+        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self._num_threads, info.varying)
 
     def _shared_weights(self, variant: str, info: VariantInfo) -> dict[str, ort.OrtValue]:
         """The weights of a variant, read and verified once. They are kept because sessions refer to their memory."""
         if variant not in self._weights:
-            data = self._files.read(info.weights) if info.weights is not None else b""
+            data = self._read(info.weights) if info.weights is not None else b""
             try:
                 arrays = load_tensors(data) if data else {}
             except SafetensorError as exc:
@@ -203,13 +183,8 @@ class Engine:
 class _Runner:
     """A session, and the checks and conversions of its tensors."""
 
-    __slots__ = (
-        *("__weakref__", "_any_batch", "_dtypes", "_floats", "_has_texts", "_inputs"),
-        *("_manifest", "_own", "_session", "_shapes", "_specs", "_start", "_variant"),
-    )
-
     def __init__(self, session: ProviderSession, manifest: Manifest, variant: str, start: int, *, any_batch: bool) -> None:
-        self._session = session
+        self.session = session
         self._manifest = manifest
         self._variant = variant
         self._start = start
@@ -221,10 +196,6 @@ class _Runner:
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
         self._own = OwnInputs(manifest) if start == 0 and manifest.own_inputs else None
         self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
-
-    @property
-    def provider(self) -> str:
-        return self._session.provider
 
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
         if self._are_typical(tensors):
@@ -247,7 +218,7 @@ class _Runner:
                 raise InvalidTensor(f"{self._name()}: tensor {index} contains NaN or infinity")
         given = tensors if self._own is None else self._own.convert(tensors)
         try:
-            outputs = self._session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
+            outputs = self.session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._name()}: the model does not take these tensors: {exc}") from exc
@@ -260,8 +231,6 @@ class _Runner:
 
 class _Chain:
     """The sessions of successive stages."""
-
-    __slots__ = ("_runners",)
 
     def __init__(self, runners: Sequence[_Runner]) -> None:
         self._runners = runners

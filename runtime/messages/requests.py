@@ -60,7 +60,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
 
 
 class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Client to device: a new request. One tensor follows, the raw input."""
+    """Client to device: a new request. The tensors of its input follow."""
 
     request_id: int
     model: str
@@ -185,7 +185,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
-    """Answer to Work with the result. The logits follow as one tensor."""
+    """Answer to Work with the result. The outputs of the exit follow, such as logits."""
 
     request_id: int
     exit: int

@@ -47,57 +47,47 @@ class KeyPair(msgspec.Struct, frozen=True, kw_only=True):
     mask: PublicKey
 
 
-class MaskKeys(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Client to server: its public keys for this round."""
+class _InRound(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A message from or to one client in one round of a job."""
 
     job: str
     client: str
     round: int
+
+
+class MaskKeys(_InRound, frozen=True, kw_only=True):
+    """Client to server: its public keys for this round."""
+
     keys: KeyPair
 
 
-class KeyBook(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class KeyBook(_InRound, frozen=True, kw_only=True):
     """Server to client: the keys of all clients that sent theirs in time, by number."""
 
-    job: str
-    client: str
-    round: int
     keys: dict[int, KeyPair]
 
 
-class KeyShares(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class KeyShares(_InRound, frozen=True, kw_only=True):
     """Client to server: shares of its secrets for the other clients, each encrypted for its receiver."""
 
-    job: str
-    client: str
-    round: int
     sealed: dict[int, bytes]
 
 
-class SealedShares(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class SealedShares(_InRound, frozen=True, kw_only=True):
     """Server to client: the encrypted shares that the other clients sent for it. The client masks its update with them."""
 
-    job: str
-    client: str
-    round: int
     sealed: dict[int, bytes]
 
 
-class Survivors(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Survivors(_InRound, frozen=True, kw_only=True):
     """Server to client: the numbers of the clients whose masked updates arrived."""
 
-    job: str
-    client: str
-    round: int
     numbers: tuple[int, ...]
 
 
-class Revealed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Revealed(_InRound, frozen=True, kw_only=True):
     """Client to server: one share for each other client: of its own seed if its update arrived, else of its mask key. Never both."""
 
-    job: str
-    client: str
-    round: int
     mask_keys: dict[int, bytes]
     own_seeds: dict[int, bytes]
 

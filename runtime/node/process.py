@@ -26,9 +26,9 @@ import msgspec
 import psutil
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
+from drlctl.runtime.host.limits import describe_processor
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.host.processor import describe_processor
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.keys.identity import split_address

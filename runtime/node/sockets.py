@@ -11,7 +11,8 @@ from drlctl.runtime.errors import InvalidConfig, MalformedMessage
 from drlctl.runtime.messages import Refused
 from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, Received, Rejected, Send, Source
 from drlctl.runtime.protocol.permissions import Permissions
-from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller
 
 log = logging.getLogger(__name__)

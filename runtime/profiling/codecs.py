@@ -19,13 +19,13 @@ from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import TIERS, Decision, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
-from drlctl.runtime.transport.codecs.measuring import measure_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import num_bytes, seal
 
 TIMED_EXAMPLES = 40
 """Number of examples for measurements of bytes and times, if their tensors need at most TIMED_BYTES."""
 TIMED_BYTES = 256 << 20
+REPEATS = 3
 
 Tensors = list[np.ndarray]
 
@@ -47,9 +47,8 @@ def profile_codecs(
         sizes, seconds = list(measured.cut_bytes), np.zeros((2, len(measured.cut_bytes)))
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
-            cost = measure_codec(codec, samples)
             sizes[cut] = round(float(np.mean([work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
-            seconds[:, cut] = np.median(cost.encode_s), np.median(cost.decode_s)
+            seconds[:, cut] = time_codec(codec, samples)
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes),
             encode_s={tier: tuple((slower[tier] * seconds[0]).tolist()) for tier in TIERS},
@@ -57,6 +56,16 @@ def profile_codecs(
             correct={split: found[codec] for split, found in correct.items() if codec in found},
         )
     return profiles
+
+
+def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
+    """Seconds to encode and to decode the tensors of one request, float64 [2]: medians over the samples of each one's fastest run."""
+    seconds = np.empty((REPEATS, len(samples), 2))
+    for repeat in range(REPEATS):
+        for index, sample in enumerate(samples):
+            payload = pack(sample, codec)
+            seconds[repeat, index] = payload.encode_s, unpack(payload).decode_s
+    return np.asarray(np.median(seconds.min(axis=0), axis=0))
 
 
 def _applies(codec: str, cut: int, *, files: bool) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import segment_key
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
@@ -80,7 +81,7 @@ def slowed_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> 
     return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
 
 
-class MeasuredRun(msgspec.Struct, frozen=True):
+class StagesCost(msgspec.Struct, frozen=True):
     """Several stages that were measured in one go."""
 
     seconds: float
@@ -125,13 +126,13 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """split -> a digit per example: the first exit with enough confidence, or the last. Empty if thresholds were not calibrated."""
     stage_joules: dict[str, tuple[float, ...]] = {}
     """tier -> joules of each stage there, from a table. Without any, the energy is modelled (runtime/energy/model.py)."""
-    runs: dict[str, dict[str, MeasuredRun]] = {}
+    runs: dict[str, dict[str, StagesCost]] = {}
     """tier -> stages ("2-5") -> their cost together, from a table. Such a tier runs only stages that were measured together."""
 
     def slowed(self, factors: Factors) -> VariantProfile:
         """The same with the times on each tier multiplied by its factor."""
         runs = {
-            tier: {key: MeasuredRun(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
+            tier: {key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
             for tier, measured in self.runs.items()
         }
         return msgspec.structs.replace(
@@ -145,14 +146,14 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     def can_run(self, cuts: tuple[int, int], end: int) -> bool:
         """Whether every tier's part of the first `end` stages was measured there.  Without tables this is always so."""
         return all(
-            start == stop or (stages_key(start, stop) in self.runs[tier] if tier in self.runs else bool(self.stage_s.get(tier)))
+            start == stop or (segment_key(start, stop) in self.runs[tier] if tier in self.runs else bool(self.stage_s.get(tier)))
             for tier, start, stop in tier_stages(cuts, end)
         )
 
     def compute_s(self, tier: str, start: int, stop: int) -> float:
         """Seconds of stages [start, stop) on a tier."""
         if tier in self.runs:
-            return self.runs[tier][stages_key(start, stop)].seconds if start < stop else 0.0
+            return self.runs[tier][segment_key(start, stop)].seconds if start < stop else 0.0
         return sum(self.stage_s[tier][start:stop], 0.0)
 
     def whole_s(self, tier: str) -> float:
@@ -169,15 +170,10 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
         total = 0.0
         for tier, start, stop in tier_stages(cuts, end):
             if tier in self.runs:
-                total += self.runs[tier][stages_key(start, stop)].joules if start < stop else 0.0
+                total += self.runs[tier][segment_key(start, stop)].joules if start < stop else 0.0
             else:
                 total += sum(self.stage_joules.get(tier, ())[start:stop])
         return total
-
-
-def stages_key(start: int, stop: int) -> str:
-    """Name of stages [start, stop) in `VariantProfile.runs`."""
-    return f"{start}-{stop}"
 
 
 def tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, int], ...]:

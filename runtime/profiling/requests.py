@@ -29,7 +29,7 @@ CLEAR_GROWTH = 1.25
 """Ratio of two transfer times from which their difference is more than noise."""
 
 
-class Requests:
+class RequestSender:
     """Sends examples to a device, one at a time, past its controller and all caches."""
 
     def __init__(self, device: Session, examples: Examples) -> None:
@@ -52,8 +52,8 @@ class Requests:
         return [self.send(decision, index) for index in range(REPEATS)]
 
 
-def with_real_times(profile: Profile, requests: Requests, progress: Progress) -> Profile:
-    """The profile with the links, and the times of stages, picture files and codecs, that requests have. Raises like `Requests.send`."""
+def with_real_times(profile: Profile, requests: RequestSender, progress: Progress) -> Profile:
+    """The profile with the times that requests measure for links, stages, picture files and codecs. Raises like `RequestSender.send`."""
     progress("timing requests on each tier", 0.8)
     variants, file_s = dict[str, VariantProfile](), dict[str, float]()
     for name, info in profile.variants.items():
@@ -83,7 +83,7 @@ def typical(values: Iterable[float]) -> float:
     return statistics.fmean(ordered[left_out : len(ordered) - left_out])
 
 
-def _with_codecs(profile: Profile, requests: Requests, file_s: float) -> Profile:
+def _with_codecs(profile: Profile, requests: RequestSender, file_s: float) -> Profile:
     """The profile with each codec timed at one cut: encoding on the device, decoding on edge and cloud. Other times keep their ratios.
 
     `file_s`: time in which the device decodes a picture file, which an outcome counts as part of the codec.
@@ -109,7 +109,7 @@ def _with_codecs(profile: Profile, requests: Requests, file_s: float) -> Profile
     return msgspec.structs.replace(profile, variants=variants)
 
 
-def _measure_link(profile: Profile, requests: Requests, link: int) -> LinkProfile:
+def _measure_link(profile: Profile, requests: RequestSender, link: int) -> LinkProfile:
     """The uplink (0) or the wan (1), from the tensors of ever larger cuts. The delay stays that of the idle node's heartbeats."""
     variant, delay_s = profile.full_variant, (profile.uplink, profile.wan)[link].delay_s
     sizes: list[float] = list(profile.variants[variant].cut_bytes[: profile.num_stages])

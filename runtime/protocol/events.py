@@ -18,7 +18,8 @@ from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Message, NotHereReason
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
-from drlctl.runtime.transport.frames import Frame, seal
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import seal
 
 Source = Literal["down", "up", "controller", "neighbour"]
 """Origin or target of a message. `neighbour` is a node of the same tier to which this one may offload work."""

@@ -21,24 +21,8 @@ import numpy as np
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage
 from drlctl.runtime.messages import WIRE_VERSION, Message, TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, pack, unpack
+from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, unpack
 from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, dtype_of, raw_bytes, read_raw, spec_of, write_raw
-
-__all__ = [
-    "HEADER_BYTES",
-    "MAX_FRAMES",
-    "MAX_HEADER_BYTES",
-    "MAX_TENSOR_BYTES",
-    "BytesOf",
-    "Frame",
-    "check_sizes",
-    "from_frames",
-    "num_bytes",
-    "seal",
-    "sealed_bytes",
-    "to_frames",
-    "unseal",
-]
 
 MAX_FRAMES = 1 + MAX_TENSORS
 """A header and the tensors."""
@@ -66,14 +50,11 @@ _ENCODER = msgspec.msgpack.Encoder()
 _DECODER = msgspec.msgpack.Decoder(_EncodedEnvelope)
 
 
-def to_frames(message: Message, tensors: Sequence[np.ndarray] = (), codec: str = IDENTITY) -> list[Frame]:
-    """Encode a message and its tensors. Shapes and dtypes are preserved, also 0-d.
+def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Frame]:
+    """Encode a message and its tensors without a codec. Shapes and dtypes are preserved, also 0-d.
 
-    Raises InvalidDecision for an unknown codec; InvalidTensor for tensors that are too large for one message, have an unsupported dtype,
-    or that the codec cannot encode.
+    Raises InvalidTensor for tensors that are too large for one message, or have an unsupported dtype.
     """
-    if codec != IDENTITY:
-        return seal(message, pack(tensors, codec))
     check_fits(tensors)
     packed = [np.asarray(tensor, order="C") for tensor in tensors]
     envelope = _Envelope(message, tuple(spec_of(tensor) for tensor in packed))
@@ -83,7 +64,7 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = (), codec: str =
 
 
 def from_frames(frames: Sequence[Frame]) -> tuple[Message, list[np.ndarray]]:
-    """Invert `to_frames`, up to the loss of the codec. Raises MalformedMessage."""
+    """A message and its decoded tensors. Raises MalformedMessage."""
     envelope = _open(frames)
     if envelope.codec != IDENTITY:
         return envelope.message, unpack(_payload(envelope, frames)).tensors

@@ -31,7 +31,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.links import REQUEST_ID_BITS
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller
+from drlctl.runtime.transport.sockets import Context, Poller
 
 Answer = TypeVar("Answer")
 
@@ -54,14 +54,15 @@ class Session:
     """A client's connection to one node. Not thread-safe."""
 
     def __init__(self, context: Context, address: str) -> None:
-        self._dealer: Dealer = context.dealer(address)
+        self.dealer = context.dealer(address)
+        """The socket, for callers with their own poll loop."""
         self._ids = session_ids()
-        self._poller = Poller([self._dealer])
+        self._poller = Poller([self.dealer])
         self.address = address
 
     def close(self) -> None:
         """Close the connection. Safe to call twice."""
-        self._dealer.close()
+        self.dealer.close()
 
     def __enter__(self) -> Session:
         return self
@@ -69,16 +70,11 @@ class Session:
     def __exit__(self, *exc: object) -> None:
         self.close()
 
-    @property
-    def dealer(self) -> Dealer:
-        """The socket, for callers with their own poll loop."""
-        return self._dealer
-
     def send(self, message: Message, *tensors: np.ndarray, timeout_s: float = CONNECT_S) -> None:
         """Send a message, after waiting for the connection if needed. Raises PeerLost."""
         frames = to_frames(message, tensors)
         until_s = time.perf_counter() + timeout_s
-        while not self._dealer.send(frames):
+        while not self.dealer.send(frames):
             if time.perf_counter() > until_s:
                 has_key = bool(split_address(self.address)[1])
                 hint = ", and is the key of `drlctl keys show` allowed there?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
@@ -87,9 +83,9 @@ class Session:
 
     def receive(self, timeout_s: float) -> tuple[Message, list[np.ndarray]] | None:
         """The next message, or None after `timeout_s`. Raises MalformedMessage."""
-        frames = self._dealer.recv()
+        frames = self.dealer.recv()
         if frames is None and self._poller.wait(timeout_s):
-            frames = self._dealer.recv()
+            frames = self.dealer.recv()
         return None if frames is None else from_frames(frames)
 
     def infer(
@@ -112,16 +108,6 @@ class Session:
         )
         return self._submit(submit, image)[0]
 
-    def infer_output(
-        self, model: str, tensor: np.ndarray, deadline_s: float, decision: Decision | None = None, *, fresh: bool = False
-    ) -> tuple[Outcome, np.ndarray | None]:
-        """Like `infer`, also returning the output of the exit that answered: a generator's picture, a classifier's logits.
-
-        The output has the model's output shape with batch size 1; None if the request failed. It must fit into one message.
-        """
-        outcome, tensors = self.infer_tensors(model, [tensor], deadline_s, decision, fresh=fresh)
-        return outcome, tensors[0] if tensors else None
-
     def infer_tensors(
         self,
         model: str,
@@ -132,9 +118,9 @@ class Session:
         fresh: bool = False,
         version: str = "",
     ) -> tuple[Outcome, list[np.ndarray]]:
-        """Like `infer_output`, for a model with several inputs, or with an answer of several tensors. Both are in the manifest's order.
+        """Like `infer`, with all inputs of a model, and also returning the outputs of the exit that answered; none if the request failed.
 
-        `version` as in Submit.
+        Both are in the manifest's order, and must fit into one message. `version` as in Submit.
         """
         submit = Submit(
             request_id=next(self._ids),
@@ -173,18 +159,13 @@ class Session:
     def _submit(self, submit: Submit, *inputs: np.ndarray) -> tuple[Outcome, list[np.ndarray]]:
         self.send(submit, *inputs)
         answer, tensors = self._answer_with_tensors(submit.request_id, submit.deadline_s + 1.0)
-        if not isinstance(answer, Outcome):
-            raise MalformedMessage(f"expected an Outcome, got {type(answer).__name__}")
-        return answer, tensors
+        return self._of_kind(answer, Outcome), tensors
 
     def status(self, timeout_s: float = CONNECT_S) -> StatusReport:
         """The status of the node. Raises PeerLost."""
         request_id = next(self._ids)
         self.send(StatusQuery(request_id=request_id), timeout_s=timeout_s)
-        answer = self.answer(request_id, timeout_s)
-        if not isinstance(answer, StatusReport):
-            raise MalformedMessage(f"expected a StatusReport from {self.address}, got {type(answer).__name__}: it is no node")
-        return answer
+        return self._of_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
 
     def measure(self, model: str, variant: str, start: int, stop: int, exit: int | None, repeats: int, timeout_s: float = 60.0) -> Measured:
         """Measure the time of a segment on the node. Raises InvalidInput if it does not exist, PeerLost without an answer."""
@@ -193,9 +174,7 @@ class Session:
         answer = self.answer(request_id, timeout_s)
         if isinstance(answer, Failure):
             raise InvalidInput(f"{self.address}: {answer.message}")
-        if not isinstance(answer, Measured):
-            raise MalformedMessage(f"expected Measured, got {type(answer).__name__}")
-        return answer
+        return self._of_kind(answer, Measured)
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
         """What an edge serves. Raises like `ask`."""
@@ -205,9 +184,7 @@ class Session:
         """An edge's answer and its tensors. Raises like `answer`, and MalformedMessage for an answer of another kind."""
         self.send(query, timeout_s=timeout_s)
         answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
-        if not isinstance(answer, kind):
-            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}")
-        return answer, tensors
+        return self._of_kind(answer, kind), tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
         """Wait for the answer with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
@@ -222,3 +199,8 @@ class Session:
                     raise NotAllowed(f"{self.address}: {received[0].message}")
                 return received
         raise PeerLost(f"{self.address} did not answer within {timeout_s:g} s")
+
+    def _of_kind(self, answer: Message, kind: type[Answer], hint: str = "") -> Answer:
+        if not isinstance(answer, kind):
+            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}{hint}")
+        return answer

@@ -27,7 +27,8 @@ from drlctl.runtime.keys.identity import curve_key, split_address, with_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, has_key, keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.runtime.transport.frames import MAX_FRAMES, Frame
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import MAX_FRAMES
 from drlctl.runtime.transport.guard import ConnectionGuard, Traffic, traffic
 
 log = logging.getLogger(__name__)
@@ -171,7 +172,7 @@ class Router:
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
         with _reserved(address), contextlib.ExitStack() as undo:
-            self._socket = _socket(context, zmq.ROUTER)
+            self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
             if keyring is not None:
@@ -185,11 +186,6 @@ class Router:
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
         self.address = with_key(bound, keyring.own.public) if keyring is not None else bound
         """With the key, if it has one, as clients need it."""
-
-    @property
-    def handle(self) -> object:
-        """For the Poller."""
-        return self._socket
 
     def recv(self) -> tuple[bytes, list[Frame]] | None:
         """The next (peer, frames); None if no message waits. Messages with a revoked key are dropped."""
@@ -243,7 +239,7 @@ class Dealer:
     ) -> None:
         place, key = split_address(address)
         self._keyring, self._key = keyring, curve_key(key) if keyring is not None else b""
-        self._socket = _socket(context, zmq.DEALER)
+        self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         if keyring is not None:
             use_keys(self._socket, keyring.own, self._key)
@@ -263,11 +259,6 @@ class Dealer:
     def _is_revoked(self) -> bool:
         """Whether the key of the peer was revoked here."""
         return self._keyring is not None and self._keyring.is_revoked(self._key)
-
-    @property
-    def handle(self) -> object:
-        """For the Poller."""
-        return self._socket
 
     def recv(self) -> list[Frame] | None:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
@@ -307,14 +298,10 @@ class Monitor:
     def __init__(self, watched: zmq.Socket[bytes], opened: int) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
         events = opened | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED
-        self._socket, self._opened = watched.get_monitor_socket(events, f"inproc://monitor-{next(_numbers)}"), opened
+        self.handle = self._socket = watched.get_monitor_socket(events, f"inproc://monitor-{next(_numbers)}")
+        self._opened = opened
         self.fd = -1
         """File descriptor of a dealer's connection; -1 for none."""
-
-    @property
-    def handle(self) -> object:
-        """For the Poller."""
-        return self._socket
 
     def wait(self, timeout_s: float | None) -> bool:
         """Whether there is an event within `timeout_s`. None waits without a limit."""
@@ -357,20 +344,12 @@ class Waker:
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
-
-    @property
-    def handle(self) -> object:
-        """For the Poller."""
-        return self._reader.fileno()
+        self.handle = self._reader.fileno()
 
     def wake(self) -> None:
         """Make the loop's poll return. Any thread may call it, also after `close`."""
-        try:
+        with contextlib.suppress(OSError):  # the buffer is full of earlier wake-ups, or the socket is closed
             self._writer.send(b"\0")
-        except BlockingIOError:
-            return  # the buffer is full of earlier wake-ups
-        except OSError:
-            return  # closed
 
     def clear(self) -> None:
         """Read all pending wake-ups."""

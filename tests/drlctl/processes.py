@@ -19,7 +19,8 @@ from typing import IO, Any
 import msgspec
 
 from drlctl.runtime.messages import Message, Observation
-from drlctl.runtime.transport.frames import Frame, from_frames, to_frames
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
 
 START_LIMIT_S = 30.0

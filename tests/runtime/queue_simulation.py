@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from drlctl.runtime.inference.batching import BatchKey
+from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, RefusalReason
 from drlctl.runtime.protocol.events import Run, RunMeasure
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.transport.codecs.payload import Payload
 
-KEY = BatchKey(model="m", variant="fp32", start=0, stop=1, exit=None)
+KEY = Segment(model="m", variant="fp32", start=0, stop=1, exit=None)
 
 
 def run(request_id: int) -> Run:
@@ -39,7 +39,7 @@ class Arrival:
     left_s: float = math.inf
     """Time from arrival to expiry."""
     remainder_s: float = 0.0
-    key: BatchKey | None = None
+    key: Segment | None = None
 
 
 @dataclass(kw_only=True)

@@ -33,7 +33,8 @@ from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, Mal
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.messages import ControllerReport, DeviceReport, Message, Observation, Ping, Pong, Refused, StatusQuery
-from drlctl.runtime.transport.frames import Frame, to_frames, unseal
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen
 from drlctl.serving.controller.bundle_source import BundleSource
 from drlctl.serving.controller.decisions import LoadedPolicy

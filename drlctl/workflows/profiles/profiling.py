@@ -15,9 +15,8 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario, max_attempts
 from drlctl.runtime.artifacts.examples import load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.energy.meter import metered
-from drlctl.runtime.energy.nvml import NvmlMeter
-from drlctl.runtime.energy.rapl import RaplMeter
+from drlctl.runtime.energy.nvml import nvml_meter
+from drlctl.runtime.energy.rapl import rapl_meter
 from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import TIERS
@@ -136,11 +135,9 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
     manifest, examples = load_manifest(model_dir), load_sample(model_dir, "test")
     measured = with_inspections(_with_machines(measured, scenario.topology, manifest.full_reference_s), scenario)
     light = calibration_scenario(scenario, measured)
-    with (
-        LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live,
-        metered(RaplMeter()) as host,
-        metered(NvmlMeter()) as gpus,
-    ):
+    with LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live:
+        host = rapl_meter()
+        gpus = nvml_meter()
         profile, residuals = calibrate(measured, scenario, live)
         residuals = msgspec.structs.replace(residuals, host_energy=host.read(), gpu_energy=gpus.read())
     steal = max((share for share in (measured.host_steal, residuals.host_steal) if share is not None), default=None)

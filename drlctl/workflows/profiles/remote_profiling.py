@@ -16,7 +16,7 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.requests import Requests, with_real_times
+from drlctl.runtime.profiling.requests import RequestSender, with_real_times
 from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -34,7 +34,7 @@ def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -
     with kept_awake(scenario.evaluation.keep_awake) as awake:
         profile = measure_stages(scenario, nodes.addresses, between(progress, 0.0, 0.8), insecure=nodes.insecure)
         with Context(insecure=nodes.insecure) as context, Session(context, nodes.addresses["device"]) as device:
-            profile = with_real_times(profile, Requests(device, load_sample(model_dir, "test")), progress)
+            profile = with_real_times(profile, RequestSender(device, load_sample(model_dir, "test")), progress)
         full = profile.variants[profile.full_variant]
         machines = {tier: replace(machine, full_model_s=full.whole_s(tier)) for tier, machine in profile.machines.items()}
         profile = replace(profile, machines=machines, real_links=("uplink", "wan"), of_running_nodes=True, kept_awake=awake)

@@ -59,13 +59,13 @@ class LiveCamera:
         prepare_s = self._prepare_s[view]
         picture = cut_out(self._frames[frame], region, view.scale)
         asked_s = time.perf_counter()
-        outcome, scores = self._session.infer_output(view.name, picture, DEADLINE_S, self._decisions[view])
+        outcome, outputs = self._session.infer_tensors(view.name, [picture], DEADLINE_S, self._decisions[view])
         waited_s = time.perf_counter() - asked_s
-        if scores is None:
+        if not outputs:
             waited_s = max(waited_s, DEADLINE_S)  # as in all results, so that a refusal is not fast
             log.warning("%s at frame %d: %s: %s", view.name, frame, outcome.status, outcome.message)
         return Analysis(
-            occupied=None if scores is None else place(_occupied(scores, region), region, self._application.grid),
+            occupied=place(_occupied(outputs[0], region), region, self._application.grid) if outputs else None,
             energy_joules=outcome.energy_joules + self._power.above_idle_joules(prepare_s),
             uplink_bytes=outcome.link_bytes[0],
             compute_s=prepare_s + sum(outcome.breakdown.compute_s),

@@ -15,15 +15,13 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.image_features import block_means
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.payload import Payload
 
 DIGEST_BYTES = 32
 SKETCH_BITS = 256
-"""Default number of bits of a sketch."""
-MAX_BITS = 4096
 MAX_SIDE = 16
 """Planes are pooled to at most this side length, which reduces noise, small shifts and computation."""
 
@@ -41,18 +39,14 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Sketcher:
-    """Computes sketches for the tensors of one cut. The same seed gives the same sketches.
+    """Computes sketches for the tensors of one cut. All nodes compute the same ones."""
 
-    Raises InvalidInput unless `num_bits` is a multiple of 64 in 64..MAX_BITS.
-    """
+    num_bytes = SKETCH_BITS // 8
 
-    def __init__(self, specs: Sequence[TensorSpec], *, num_bits: int = SKETCH_BITS, seed: int = 0) -> None:
-        if not 0 < num_bits <= MAX_BITS or num_bits % 64:
-            raise InvalidInput(f"num_bits must be a multiple of 64 in 64..{MAX_BITS}, got {num_bits}")
-        self.num_bytes = num_bits // 8
+    def __init__(self, specs: Sequence[TensorSpec]) -> None:
         self._shapes = [spec.shape for spec in specs]
         num_values = sum(math.prod(_pooled_shape(shape)) for shape in self._shapes)
-        self._directions = np.random.default_rng(seed).standard_normal((num_values, num_bits), dtype=np.float32)
+        self._directions = np.random.default_rng(0).standard_normal((num_values, SKETCH_BITS), dtype=np.float32)
 
     def sketch(self, tensors: Sequence[np.ndarray]) -> bytes | None:
         """Packed sign bits; None for an input that is constant, empty or not finite.
@@ -66,20 +60,6 @@ class Sketcher:
         if not values.any() or not np.isfinite(values).all():
             return None
         return np.packbits(values @ self._directions > 0).tobytes()
-
-
-def fingerprint(tensors: Sequence[np.ndarray], sketcher: Sketcher | None = None) -> Fingerprint:
-    """Digest of an input, and its sketch if there is a sketcher."""
-    return Fingerprint(digest=input_digest(tensors), sketch=sketcher.sketch(tensors) if sketcher else None)
-
-
-def input_digest(tensors: Sequence[np.ndarray]) -> bytes:
-    """BLAKE2b-256 of dtypes, shapes and values."""
-    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-    for tensor in tensors:
-        digest.update(f"{tensor.dtype.str}{tensor.shape};".encode())
-        digest.update(np.ascontiguousarray(tensor).reshape(-1).view(np.uint8).data)
-    return digest.digest()
 
 
 def _pooled_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

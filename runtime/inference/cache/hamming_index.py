@@ -60,7 +60,9 @@ class HammingIndex(Generic[K]):
         """The key with the smallest Hamming distance, and the distance; None if it exceeds `max_distance` bits."""
         if not self._keys:
             return None
-        distances = hamming(self._words[:, : len(self._keys)], self._parse(sketch))
+        distances = np.zeros(len(self._keys), dtype=np.uint16)
+        for words, word in zip(self._words[:, : len(self._keys)], self._parse(sketch), strict=True):
+            distances += np.bitwise_count(words ^ word)
         row = int(distances.argmin())
         distance = int(distances[row])
         return (self._keys[row], distance) if distance <= max_distance else None
@@ -74,11 +76,3 @@ class HammingIndex(Generic[K]):
         words = np.empty((len(self._words), capacity), dtype=np.uint64)
         words[:, : len(self._keys)] = self._words[:, : len(self._keys)]
         self._words = words
-
-
-def hamming(words: np.ndarray, query: np.ndarray) -> np.ndarray:
-    """Number of different bits between each column and the query: uint64 [W, N] and [W] -> uint16 [N]."""
-    distances = np.zeros(words.shape[1], dtype=np.uint16)
-    for row, word in zip(words, query, strict=True):
-        distances += np.bitwise_count(row ^ word)
-    return distances

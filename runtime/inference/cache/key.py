@@ -44,7 +44,8 @@ def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: i
 
     Raises UnknownModel for an exit or a variant that the model does not have.
     """
-    _check_form(manifest, decision.variant, decision.exit)
+    if decision.variant not in manifest.variants or decision.exit >= len(manifest.exit_ends):
+        raise UnknownModel(f"{manifest.model!r} has no exit {decision.exit} of variant {decision.variant!r}")
     lossy_cuts = lossy_cuts_of(decision, manifest.end(decision), stage)
     return Question(
         tenant=tenant,
@@ -68,8 +69,3 @@ def lossy_cuts_of(decision: Decision, end: int, stage: int = 0) -> tuple[int, ..
     if is_lossless(decision.codec):
         return ()
     return tuple(sorted({cut for cut in decision.cuts if (stage < cut or cut == stage == 0) and cut < end}))
-
-
-def _check_form(manifest: Manifest, variant: str, exit: int) -> None:
-    if variant not in manifest.variants or exit >= len(manifest.exit_ends):
-        raise UnknownModel(f"{manifest.model!r} has no exit {exit} of variant {variant!r}")

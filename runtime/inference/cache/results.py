@@ -12,8 +12,10 @@ hashing, and one neighbour instead of its vote.
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
 from typing import Literal
 
 import msgspec
@@ -24,7 +26,6 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.cache.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
-from drlctl.runtime.inference.cache.lru import CacheCounters, LruStore
 from drlctl.runtime.messages.common import Count, Positive
 
 ENTRY_OVERHEAD_BYTES = 2048
@@ -34,7 +35,20 @@ TENSOR_OVERHEAD_BYTES = 256
 SKETCH_ROOM = 4
 """Largest size of an index, relative to its sketches."""
 
-_Key = tuple[Question, bytes]
+COUNTERS = (
+    "hits_exact",
+    "hits_similar",
+    "misses",
+    "stored",
+    "refused",  # answers larger than the whole budget
+    "evicted_expired",
+    "evicted_budget",
+    "evicted_replaced",
+    "evicted_invalidated",
+)
+
+_Place = tuple[Question, bytes]
+"""A question and the digest of an input."""
 
 
 class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -59,8 +73,6 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
     tensors: tuple[np.ndarray, ...]
     """Read-only."""
     kind: Literal["exact", "similar"]
-    distance: int
-    """Hamming distance between the sketches; 0 for an exact hit."""
 
 
 class StoredAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,34 +92,37 @@ class _Entry(msgspec.Struct, frozen=True):
     owner: int
     number: int
     key: Fingerprint
+    num_bytes: int
+    expires_at_s: float
 
 
 class ResultCache:
-    """Answers by input and question, within a byte budget. Not thread-safe."""
+    """Answers by input and question, within a byte budget. Not thread-safe.
+
+    Use does not extend the lifetime of an entry. If the time `at_s` decreases, the latest one so far applies.
+    """
 
     def __init__(self, config: CacheConfig) -> None:
         self._config = config
-        self._store: LruStore[_Key, _Entry] = LruStore(config.max_bytes, config.ttl_s)
+        self.num_bytes = 0
+        """Used part of the budget."""
+        self.counters = dict.fromkeys(COUNTERS, 0)
+        """Totals since the start."""
+        self._at_s = -math.inf
+        self._by_use: OrderedDict[_Place, _Entry] = OrderedDict()
+        self._by_age: OrderedDict[_Place, _Entry] = OrderedDict()
+        self._early: list[tuple[float, int, _Place]] = []
+        """Heap of the entries with a shorter lifetime: (end of it, number, place). Some may have been removed or replaced."""
         self._indices: dict[Question, HammingIndex[bytes]] = {}
-        self._counts = dict.fromkeys(CacheCounters.__struct_fields__, 0)
 
     def __len__(self) -> int:
-        return len(self._store)
-
-    @property
-    def num_bytes(self) -> int:
-        """Used part of the budget."""
-        return self._store.num_bytes
-
-    def counters(self) -> CacheCounters:
-        """Totals since the start."""
-        return CacheCounters(**self._counts)
+        return len(self._by_use)
 
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
         """The answer for an equal input, else for the most similar one within the bound, else None."""
         self._expire(at_s)
-        hit = self._exact(question, key.digest) or self._similar(question, key.sketch)
-        self._counts["misses" if hit is None else f"hits_{hit.kind}"] += 1
+        hit = self._hit((question, key.digest), "exact") or self._similar(question, key.sketch)
+        self.counters["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
     def store(
@@ -121,66 +136,78 @@ class ResultCache:
         self._check(question, key)
         self._expire(at_s)
         place = (question, key.digest)
-        if self._store.remove(place):
-            self._left([place], "replaced")
+        if place in self._by_use:
+            self._evict(place, "replaced")
         num_bytes = entry_bytes(question, key, tensors)
         if num_bytes > self._config.max_bytes:
-            self._counts["refused"] += 1
+            self.counters["refused"] += 1
             return False
-        entry = _Entry(tuple(_frozen(tensor) for tensor in tensors), owner, self._counts["stored"] + 1, key)
-        self._left(self._store.put(place, entry, num_bytes, left_s), "budget")
+        while self.num_bytes + num_bytes > self._config.max_bytes:
+            self._evict(next(iter(self._by_use)), "budget")
+        self.num_bytes += num_bytes
+        self.counters["stored"] += 1
+        expires_at_s = self._at_s + min(self._config.ttl_s, left_s)
+        entry = _Entry(tuple(_frozen(tensor) for tensor in tensors), owner, self.counters["stored"], key, num_bytes, expires_at_s)
+        self._by_use[place] = self._by_age[place] = entry
+        if left_s < self._config.ttl_s:
+            heapq.heappush(self._early, (expires_at_s, entry.number, place))
         if key.sketch is not None:
             self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(key.digest, key.sketch)
-        self._counts["stored"] += 1
         return True
 
     def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
         """The entries that were stored after the one with this number, in order. The cache must not change meanwhile."""
         self._expire(at_s)
-        for (question, _), entry, left_s in self._store.by_age():
+        for (question, _), entry in self._by_age.items():
             if entry.number > number:
+                left_s = entry.expires_at_s - self._at_s
                 yield StoredAnswer(number=entry.number, question=question, key=entry.key, tensors=entry.tensors, left_s=left_s)
 
     def clear(self, owner: int | None = None) -> None:
         """Remove all answers, or those computed for this client."""
-        gone = [place for place, entry in self._store.items() if owner in (None, entry.owner)]
+        gone = [place for place, entry in self._by_use.items() if owner in (None, entry.owner)]
         for place in gone:
-            self._store.remove(place)
-        self._left(gone, "invalidated")
+            self._evict(place, "invalidated")
 
-    def _exact(self, question: Question, digest: bytes) -> Hit | None:
-        entry = self._store.get((question, digest))
-        return None if entry is None else Hit(tensors=entry.tensors, kind="exact", distance=0)
+    def _hit(self, place: _Place, kind: Literal["exact", "similar"]) -> Hit | None:
+        """The answer at a place, which becomes the most recently used."""
+        entry = self._by_use.get(place)
+        if entry is None:
+            return None
+        self._by_use.move_to_end(place)
+        return Hit(tensors=entry.tensors, kind=kind)
 
     def _similar(self, question: Question, sketch: bytes | None) -> Hit | None:
         bound, index = self._config.max_distance, self._indices.get(question)
         found = index.nearest(sketch, bound) if index is not None and sketch is not None and bound is not None else None
-        if found is None:
-            return None
-        digest, distance = found
-        entry = self._store.get((question, digest))
-        assert entry is not None, "indices contain only stored entries"
-        return Hit(tensors=entry.tensors, kind="similar", distance=distance)
+        return None if found is None else self._hit((question, found[0]), "similar")
 
     def _check(self, question: Question, key: Fingerprint) -> None:
         if len(key.digest) != DIGEST_BYTES:
-            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use fingerprint()")
+            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use payload_digest()")
         index = self._indices.get(question)
         if index is not None and key.sketch is not None and len(key.sketch) != index.num_bytes:
             raise InvalidInput(f"expected a sketch of {index.num_bytes} bytes, got {len(key.sketch)}; use one Sketcher for a question")
 
     def _expire(self, at_s: float) -> None:
-        self._left(self._store.expire(at_s), "expired")
+        self._at_s = max(self._at_s, at_s)
+        while self._early and self._early[0][0] <= self._at_s:
+            place = heapq.heappop(self._early)[2]
+            if place in self._by_use and self._by_use[place].expires_at_s <= self._at_s:
+                self._evict(place, "expired")
+        while self._by_age and next(iter(self._by_age.values())).expires_at_s <= self._at_s:
+            self._evict(next(iter(self._by_age)), "expired")
 
-    def _left(self, places: Iterable[_Key], reason: Literal["expired", "budget", "replaced", "invalidated"]) -> None:
-        """Count entries that were removed from the store, and remove them from the indices."""
-        for question, digest in places:
-            self._counts[f"evicted_{reason}"] += 1
-            index = self._indices.get(question)
-            if index is not None:
-                index.remove(digest)
-                if not len(index):
-                    del self._indices[question]
+    def _evict(self, place: _Place, reason: Literal["expired", "budget", "replaced", "invalidated"]) -> None:
+        del self._by_age[place]
+        self.num_bytes -= self._by_use.pop(place).num_bytes
+        self.counters[f"evicted_{reason}"] += 1
+        question, digest = place
+        index = self._indices.get(question)
+        if index is not None:
+            index.remove(digest)
+            if not len(index):
+                del self._indices[question]
 
 
 def entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:

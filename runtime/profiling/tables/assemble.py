@@ -10,12 +10,13 @@ from statistics import fmean
 
 import msgspec
 
+from drlctl.runtime.artifacts.manifest import segment_key
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.profile import LinkProfile, Machine, MeasuredRun, Overheads, Profile, VariantProfile, stages_key
+from drlctl.runtime.profiling.profile import LinkProfile, Machine, Overheads, Profile, StagesCost, VariantProfile
 from drlctl.runtime.profiling.tables.answers import make_answers
 from drlctl.runtime.profiling.tables.config import TableConfig
-from drlctl.runtime.profiling.tables.measured import ExitShares, Measured
+from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
 from drlctl.runtime.profiling.tables.published import read_table
 
 MOST_EXITS = 10
@@ -36,7 +37,7 @@ def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:
     if num_blocks == 0:
         raise InvalidTable(f"{config.file} has no times of blocks" + (f" on the machines {config.tiers}" if config.tiers else ""))
     exit_ends = _exit_ends(measured, num_blocks, config)
-    by_variant: dict[str, list[Measured]] = {each.variant: [] for each in measured if each.seconds is not None}
+    by_variant: dict[str, list[BlockMeasurement]] = {each.variant: [] for each in measured if each.seconds is not None}
     for each in measured:
         for name in [each.variant] if each.variant in by_variant else by_variant:
             by_variant[name].append(each)
@@ -73,9 +74,9 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
     def merged(by_tier: dict[str, tuple[float, ...]]) -> dict[str, tuple[float, ...]]:
         return {tier: tuple(sum(each[a:b]) for a, b in pairwise(bounds)) if each else () for tier, each in by_tier.items()}
 
-    def renamed(runs: dict[str, MeasuredRun]) -> dict[str, MeasuredRun]:
+    def renamed(runs: dict[str, StagesCost]) -> dict[str, StagesCost]:
         ends = {key: tuple(map(int, key.split("-"))) for key in runs}
-        return {stages_key(stage[a], stage[b]): runs[key] for key, (a, b) in ends.items() if a in stage and b in stage}
+        return {segment_key(stage[a], stage[b]): runs[key] for key, (a, b) in ends.items() if a in stage and b in stage}
 
     variants = {
         name: msgspec.structs.replace(
@@ -93,7 +94,7 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
     )
 
 
-def _exit_ends(measured: Iterable[Measured], num_blocks: int, config: TableConfig) -> tuple[int, ...]:
+def _exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: TableConfig) -> tuple[int, ...]:
     """The blocks with an exit, the last one included."""
     found = {each.stop for each in measured if each.exit is not None} | {num_blocks}
     if config.exits:
@@ -105,7 +106,9 @@ def _exit_ends(measured: Iterable[Measured], num_blocks: int, config: TableConfi
     return tuple(sorted(found))
 
 
-def _variant(name: str, rows: list[Measured], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig) -> VariantProfile:
+def _variant(
+    name: str, rows: list[BlockMeasurement], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig
+) -> VariantProfile:
     num_blocks, own_sizes = exit_ends[-1], sizes | _first_known(rows, "num_bytes")
     together = {each.tier for each in rows if each.together and each.tier is not None}
     seconds, joules = _means(rows, "seconds"), _means(rows, "joules")
@@ -145,7 +148,7 @@ def _variant(name: str, rows: list[Measured], sizes: dict[int, float], exit_ends
         },
         runs={
             tier: {
-                stages_key(start, stop): MeasuredRun(value, joules.get((tier, start, stop), 0.0))
+                segment_key(start, stop): StagesCost(value, joules.get((tier, start, stop), 0.0))
                 for (on, start, stop), value in seconds.items()
                 if on == tier
             }
@@ -155,14 +158,14 @@ def _variant(name: str, rows: list[Measured], sizes: dict[int, float], exit_ends
     )
 
 
-def _exit_shares(name: str, rows: list[Measured], end: int, num_blocks: int, config: TableConfig) -> ExitShares:
+def _exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: int, config: TableConfig) -> ExitShares:
     known = [each.exit for each in rows if each.stop == end and each.exit is not None]
     if not known and end < num_blocks:
         raise InvalidTable(f"{config.file} has no accuracy of {name!r} after block {end}, where other variants have an exit")
     return known[0] if known else ExitShares(accuracy=1.0)
 
 
-def _first_known(rows: Iterable[Measured], field: str) -> dict[int, float]:
+def _first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, float]:
     """Cut -> the first value of a field there."""
     found: dict[int, float] = {}
     for each in rows:
@@ -171,7 +174,7 @@ def _first_known(rows: Iterable[Measured], field: str) -> dict[int, float]:
     return found
 
 
-def _means(rows: Iterable[Measured], field: str) -> dict[tuple[Tier, int, int], float]:
+def _means(rows: Iterable[BlockMeasurement], field: str) -> dict[tuple[Tier, int, int], float]:
     """(tier, start, stop) -> mean of a field over repeated measurements."""
     values = defaultdict(list)
     for each in rows:

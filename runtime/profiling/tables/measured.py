@@ -22,7 +22,7 @@ class ExitShares(msgspec.Struct, frozen=True):
     """Share that would be right among those that go on.  Default: as among all that do not leave here."""
 
 
-class Measured(msgspec.Struct, frozen=True, kw_only=True):
+class BlockMeasurement(msgspec.Struct, frozen=True, kw_only=True):
     """A measurement of the blocks after cut `start` up to cut `stop`.  None: the row does not have it."""
 
     place: str

@@ -17,9 +17,9 @@ from collections.abc import Iterable
 
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.tables.cells import Row, to_number
+from drlctl.runtime.profiling.tables.cells import TableRow, to_number
 from drlctl.runtime.profiling.tables.config import TableConfig
-from drlctl.runtime.profiling.tables.measured import DEFAULT_VARIANT, ExitShares, Measured
+from drlctl.runtime.profiling.tables.measured import DEFAULT_VARIANT, BlockMeasurement, ExitShares
 
 REQUIRED = ("tier", "block", "seconds", "bytes")
 SHARES = ("accuracy", "leaves", "leaving_accuracy")
@@ -27,7 +27,7 @@ COLUMNS = (*REQUIRED, "variant", "joules", *SHARES, "model")
 _BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
 
 
-def read_own_form(rows: list[Row], config: TableConfig) -> list[Measured]:
+def read_own_form(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table.  Raises InvalidTable with the line and the column of a wrong cell."""
     texts = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
     if unknown := sorted({*texts, *config.scale} - set(COLUMNS)):
@@ -44,12 +44,12 @@ def read_own_form(rows: list[Row], config: TableConfig) -> list[Measured]:
     return [*measured, *([input_of(rows[0], config.input_bytes)] if config.input_bytes else [])]
 
 
-def input_of(row: Row, num_bytes: float) -> Measured:
+def input_of(row: TableRow, num_bytes: float) -> BlockMeasurement:
     """The size of the model's input."""
-    return Measured(place=row.place, tier=None, start=0, stop=0, num_bytes=num_bytes)
+    return BlockMeasurement(place=row.place, tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
-def of_model(rows: Iterable[Row], column: str, config: TableConfig) -> list[Row]:
+def of_model(rows: Iterable[TableRow], column: str, config: TableConfig) -> list[TableRow]:
     """The rows of one model; `column` is a text like `{model}`.  Raises InvalidTable unless it is clear which model is meant."""
     rows = list(rows)
     if not column:
@@ -76,7 +76,7 @@ def tier_of(name: str, config: TableConfig, place: str) -> Tier | None:
     )
 
 
-def _check_machines(used: list[tuple[Row, Measured]]) -> None:
+def _check_machines(used: list[tuple[TableRow, BlockMeasurement]]) -> None:
     """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose times would be averaged."""
     first: dict[tuple[Tier | None, str], str] = {}
     for row, found in used:
@@ -88,7 +88,7 @@ def _check_machines(used: list[tuple[Row, Measured]]) -> None:
             )
 
 
-def _measured(row: Row, texts: dict[str, str], config: TableConfig) -> Measured | None:
+def _measured(row: TableRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
     """The measurement in a row; None if it is of a machine that is not used."""
     filled = {name: row.fill(text) for name, text in texts.items()}
     block = _BLOCK.fullmatch(filled["block"])
@@ -106,7 +106,7 @@ def _measured(row: Row, texts: dict[str, str], config: TableConfig) -> Measured 
     }
     if "seconds" not in numbers and not is_input:
         raise InvalidTable(f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time")
-    return Measured(
+    return BlockMeasurement(
         place=row.place,
         tier=tier,
         start=int(block[1]) if block[2] else max(0, stop - 1),

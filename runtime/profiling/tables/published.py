@@ -9,31 +9,21 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTable
-from drlctl.runtime.profiling.tables.cells import Row, read_rows
+from drlctl.runtime.profiling.tables.cells import TableRow, read_rows
 from drlctl.runtime.profiling.tables.config import TableConfig
-from drlctl.runtime.profiling.tables.measured import ExitShares, Measured
+from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
 from drlctl.runtime.profiling.tables.own_form import input_of, of_model, read_own_form, tier_of
 
 
-class Form(NamedTuple):
-    """A published form."""
-
-    columns: frozenset[str]
-    """The columns by which it is recognised."""
-    read: Callable[[list[Row], TableConfig], list[Measured]]
-
-
-def read_table(config: TableConfig) -> list[Measured]:
+def read_table(config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table in a published form or the documented one.  Raises InvalidTable with the wrong line and column."""
     rows = read_rows(Path(config.file), config.where)
-    known = [form.read for form in FORMS.values() if form.columns <= rows[0].cells.keys() and not config.columns]
+    known = [read for read, columns in _FORMS if columns <= rows[0].cells.keys() and not config.columns]
     measured = (known[0] if known else read_own_form)(rows, config)
     for tier, machine in config.tiers.items():
         if all(each.tier != tier for each in measured):
@@ -47,7 +37,7 @@ _SCISSION_SIDES = {"inception_v3": 299, "xception": 299}
 """Sides of the input pictures in pixels, of the models in Keras that do not take 224."""
 
 
-def _read_scission(rows: list[Row], config: TableConfig) -> list[Measured]:
+def _read_scission(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
     columns = {"tier": "{tier}", "block": "{block_index}", "seconds": "{latency_s}", "bytes": "{output_bytes}", "model": "{model}"}
     if config.tiers:
         columns["tier"] = "{machine}"
@@ -58,7 +48,7 @@ def _read_scission(rows: list[Row], config: TableConfig) -> list[Measured]:
 # ---------------------------------------------------------------- DynaSplit
 
 
-def _read_dynasplit(rows: list[Row], config: TableConfig) -> list[Measured]:
+def _read_dynasplit(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
     """Each row is a whole request: an edge board (here the device) runs the first `layer` blocks, and a server (here the edge) the rest.
 
     A variant is a setting of the hardware: MHz of the board, its accelerator, and whether the server uses its GPU.
@@ -73,7 +63,7 @@ def _read_dynasplit(rows: list[Row], config: TableConfig) -> list[Measured]:
             server, board = (board[0] + server[0], board[1] + server[1]), (0.0, 0.0)
         answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
-        kind = Measured(place=row.place, tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
+        kind = BlockMeasurement(place=row.place, tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
         if cut == 0:
             measured.append(kind)
         else:
@@ -93,7 +83,7 @@ _PICKLE_BYTES = 871
 """What Python's pickle adds to a tensor."""
 
 
-def _read_portend(rows: list[Row], config: TableConfig) -> list[Measured]:
+def _read_portend(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
     """`partition_latency.csv.gz` has the time of every range of blocks.  Exits and shapes are in the files beside it.
 
     The time of a block is what it adds to the range from the first block on.
@@ -114,7 +104,7 @@ def _read_portend(rows: list[Row], config: TableConfig) -> list[Measured]:
         added_s, before_s[tier] = max(0.0, seconds - before_s[tier]), max(seconds, before_s[tier])
         size = sizes[block] if block < len(sizes) else None
         measured.append(
-            Measured(place=place, tier=tier, start=block - 1, stop=block, seconds=added_s, num_bytes=size, exit=exits.get(block))
+            BlockMeasurement(place=place, tier=tier, start=block - 1, stop=block, seconds=added_s, num_bytes=size, exit=exits.get(block))
         )
     return measured
 
@@ -162,8 +152,9 @@ def _portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
     return exits
 
 
-FORMS = {
-    "Scission": Form(frozenset({"tier", "machine", "model", "block_index", "latency_s", "output_bytes"}), _read_scission),
-    "PORTEND": Form(frozenset({"instance", "model", "partition_start", "partition_end", "latency_1"}), _read_portend),
-    "DynaSplit": Form(frozenset({"cpu-freq", "layer", "edge-accelerator", "server-accelerator", "avg latency edge (ms)"}), _read_dynasplit),
-}
+_FORMS = (
+    (_read_scission, {"tier", "machine", "model", "block_index", "latency_s", "output_bytes"}),
+    (_read_portend, {"instance", "model", "partition_start", "partition_end", "latency_1"}),
+    (_read_dynasplit, {"cpu-freq", "layer", "edge-accelerator", "server-accelerator", "avg latency edge (ms)"}),
+)
+"""The reader of each published form, and the columns by which the form is recognised."""

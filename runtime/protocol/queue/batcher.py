@@ -16,7 +16,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from drlctl.runtime.inference.batching import BatchingConfig, BatchKey, BatchSeconds
+from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.inference.batching import BatchingConfig, BatchSeconds
 from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Waiting
 
 
@@ -25,7 +26,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True):
 
     tenants: tuple[str, ...]
     """Tenant of each row, in order."""
-    key: BatchKey | None
+    key: Segment | None
     expected_s: float
 
 
@@ -69,7 +70,7 @@ def _items(fair: FairQueue, batch: Batch) -> Iterator[Waiting]:
         yield from (fair.lanes[tenant].jobs[index] for index in range(number))
 
 
-def _next(fair: FairQueue, key: BatchKey, joined: tuple[str, ...]) -> str | None:
+def _next(fair: FairQueue, key: Segment, joined: tuple[str, ...]) -> str | None:
     """The tenant whose next job has that key, with the lowest tag after its jobs in `joined` are counted; None if there is none."""
     best: tuple[float, int, str] | None = None
     for name, lane in fair.lanes.items():

@@ -49,7 +49,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from drlctl.runtime.inference.batching import BatchKey
+from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.protocol.events import Run, RunMeasure
 
 
@@ -64,7 +64,7 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     """Time from which it is not worth starting."""
     due_at_s: float
     """Time by which it must be done for the request to meet its deadline: `expires_at_s` minus the time needed afterwards."""
-    key: BatchKey | None
+    key: Segment | None
     """Jobs with the same key may run as a batch; None: runs alone."""
     order: int
     """Rank by arrival."""

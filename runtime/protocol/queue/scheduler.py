@@ -8,7 +8,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.inference.batching import BatchKey, affine_batch_s
+from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
@@ -182,15 +182,15 @@ class Scheduler:
             return 0.0
         return self._peers.up.sending_s(request_id, self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
 
-    def _batch_key(self, manifest: Manifest, run: Run) -> BatchKey | None:
+    def _batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""
         if self._identity.batching.max_batch == 1 or run.start == run.stop or run.early:
             return None
         if not manifest.any_batch(run.variant, run.start, run.stop, run.exit):
             return None
-        return BatchKey(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
+        return Segment(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
 
-    def _batch_s(self, key: BatchKey, num_rows: int) -> float:
+    def _batch_s(self, key: Segment, num_rows: int) -> float:
         """Expected seconds of a batch."""
         alone_s = self._models.find(key.model).reference_s(key.variant, key.start, key.stop, key.exit)
         return affine_batch_s(self._identity.slowdown * alone_s, self._identity.fixed_fractions[key.model][key.variant], num_rows)

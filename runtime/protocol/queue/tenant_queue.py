@@ -12,8 +12,9 @@ from __future__ import annotations
 import math
 from itertools import count
 
+from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchKey, BatchSeconds
+from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchSeconds
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog, client_of
 from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
@@ -60,7 +61,7 @@ class TenantQueue:
         at_s: float,
         tenant: str = "",
         remainder_s: float = 0.0,
-        key: BatchKey | None = None,
+        key: Segment | None = None,
     ) -> Refusal | None:
         """Append a job that is expected to take `expected_s` alone. Returns None if it is accepted.
 

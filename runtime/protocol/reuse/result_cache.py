@@ -117,7 +117,7 @@ class RequestCache:
 
     def counters(self) -> dict[str, int]:
         """Totals since the start, as `cache_*`."""
-        counters = msgspec.structs.asdict(self._cache.counters()) if self._cache is not None else {}
+        counters = self._cache.counters if self._cache is not None else {}
         return {f"cache_{name}": value for name, value in counters.items()}
 
     def _answer(self, model: str, logits: Payload) -> list[np.ndarray]:

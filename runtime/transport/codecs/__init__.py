@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidDecision, unknown_name
 from drlctl.runtime.transport.codecs.fp16 import Half
-from drlctl.runtime.transport.codecs.identity import Identity
+from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.int8 import AffineInt8
 from drlctl.runtime.transport.codecs.interface import Codec
-from drlctl.runtime.transport.codecs.lossless import Compressed, Lz4, Zstd
+from drlctl.runtime.transport.codecs.lossless import CompressedCodec, Lz4, Zstd
 from drlctl.runtime.transport.codecs.picture import find_picture_codec
-from drlctl.runtime.transport.codecs.topk import TopK
+from drlctl.runtime.transport.codecs.topk import TopKCodec
 
 __all__ = ["CODECS", "find_codec", "is_for_pictures", "is_lossless"]
 
 CODECS: dict[str, Codec] = {
     "fp16": Half(),
-    "fp16+lz4": Compressed(Half(), Lz4()),
-    "fp16+zstd": Compressed(Half(), Zstd()),
-    "identity": Identity(),
-    "identity+lz4": Compressed(Identity(), Lz4()),
-    "identity+zstd": Compressed(Identity(), Zstd()),
+    "fp16+lz4": CompressedCodec(Half(), Lz4()),
+    "fp16+zstd": CompressedCodec(Half(), Zstd()),
+    "identity": IdentityCodec(),
+    "identity+lz4": CompressedCodec(IdentityCodec(), Lz4()),
+    "identity+zstd": CompressedCodec(IdentityCodec(), Zstd()),
     "int8": AffineInt8(),
-    "int8+lz4": Compressed(AffineInt8(), Lz4()),
-    "int8+zstd": Compressed(AffineInt8(), Zstd()),
-    "topk10": TopK(10),
-    "topk10+lz4": Compressed(TopK(10), Lz4()),
-    "topk10+zstd": Compressed(TopK(10), Zstd()),
-    "topk5": TopK(5),
-    "topk5+lz4": Compressed(TopK(5), Lz4()),
-    "topk5+zstd": Compressed(TopK(5), Zstd()),
+    "int8+lz4": CompressedCodec(AffineInt8(), Lz4()),
+    "int8+zstd": CompressedCodec(AffineInt8(), Zstd()),
+    "topk10": TopKCodec(10),
+    "topk10+lz4": CompressedCodec(TopKCodec(10), Lz4()),
+    "topk10+zstd": CompressedCodec(TopKCodec(10), Zstd()),
+    "topk5": TopKCodec(5),
+    "topk5+lz4": CompressedCodec(TopKCodec(5), Lz4()),
+    "topk5+zstd": CompressedCodec(TopKCodec(5), Zstd()),
 }
 """Codecs of tensors by name. Those of pictures are made when they are needed (picture.py). The number after topk is the density in percent.
 

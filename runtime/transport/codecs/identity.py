@@ -9,7 +9,7 @@ from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_i
 from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, raw_bytes, read_raw
 
 
-class Identity:
+class IdentityCodec:
     """Exact for all dtypes, without copies."""
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:

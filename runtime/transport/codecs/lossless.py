@@ -24,7 +24,7 @@ ZSTD_LEVEL = 1
 """The fastest of the regular levels. Level 3 is slower, and activations get no smaller (within 0.5 %)."""
 
 
-class Compressor(Protocol):
+class ByteCompressor(Protocol):
     """A stateless compressor. Its output is deterministic for one version of its library."""
 
     def compress(self, data: Frame) -> bytes:
@@ -74,10 +74,10 @@ class Lz4:
         return decoded
 
 
-class Compressed:
+class CompressedCodec:
     """Compresses the frames of another codec, unless compression makes them larger."""
 
-    def __init__(self, inner: Codec, compressor: Compressor) -> None:
+    def __init__(self, inner: Codec, compressor: ByteCompressor) -> None:
         self._inner, self._compressor = inner, compressor
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:

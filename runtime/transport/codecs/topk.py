@@ -11,7 +11,7 @@ from drlctl.runtime.transport.codecs.raw import LOSSY_DTYPES, AsIs, Frame, Spars
 from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_mask
 
 
-class TopK:
+class TopKCodec:
     """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to 0. Other dtypes are unchanged.
 
     Zeros are not sent. If a tensor has fewer than k other elements, for example after a ReLU, its frame is smaller and exact.

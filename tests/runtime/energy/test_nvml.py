@@ -6,22 +6,21 @@ import time
 
 import pytest
 
-from drlctl.runtime.energy.meter import metered
-from drlctl.runtime.energy.nvml import NvmlMeter
+from drlctl.runtime.energy.nvml import nvml_meter
 
 
 def test_gpus_give_a_figure_or_a_reason() -> None:
     """There is an energy, or the reason why there is none."""
-    reading = NvmlMeter().read()
+    reading = nvml_meter().read()
     assert (reading.joules is None) == reading.note.startswith("not measured: ")
     assert len(reading.note) > len("not measured: ")
 
 
-@pytest.mark.skipif(bool(NvmlMeter().unavailable), reason=f"GPU energy is {NvmlMeter().read().note}")
+@pytest.mark.skipif(nvml_meter().read().joules is None, reason=f"GPU energy is {nvml_meter().read().note}")
 def test_an_idle_gpu_takes_power() -> None:
     """The energy of a second is that of a plausible power."""
-    with metered(NvmlMeter()) as meter:
-        time.sleep(1.0)
+    meter = nvml_meter()
+    time.sleep(1.0)
     reading = meter.read()
     assert reading.joules is not None
-    assert 1.0 < reading.joules / reading.duration_s < 2000.0 * len(meter.counters)
+    assert 1.0 < reading.joules / reading.duration_s < 2000.0 * (1 + reading.note.count(", "))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable
+from typing import Literal
 
+import msgspec
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, request_energy_joules
-from drlctl.runtime.energy.radio import Radio, Transmission, timeline
+from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, active_joules
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.topology import Topology
@@ -52,6 +54,36 @@ def sequences(draw: st.DrawFn) -> list[Transmission]:
         )
         for at_s in np.cumsum(gaps).tolist()
     ]
+
+
+class Interval(msgspec.Struct, frozen=True, kw_only=True):
+    """A period in one state. Idle periods are left out, because energy is counted above idle."""
+
+    state: Literal["promotion", "active", "tail"]
+    start_s: float
+    end_s: float
+    joules: float
+
+
+def timeline(power: RadioPower, transmissions: Iterable[Transmission]) -> list[Interval]:
+    """All periods in which the radio is not idle, in order, with their energy. Includes the whole last tail."""
+    states, intervals, free_at_s = power.radio_states, list[Interval](), IDLE_SINCE_EVER
+    for transmission in transmissions:
+        start_s = max(transmission.at_s, free_at_s)
+        if free_at_s != IDLE_SINCE_EVER:
+            intervals.append(_drawn("tail", free_at_s, min(start_s, free_at_s + states.tail_s), states.tail_watts))
+        if start_s > free_at_s + states.tail_s:
+            intervals.append(_drawn("promotion", start_s, start_s + states.promotion_s, states.promotion_watts))
+            start_s += states.promotion_s
+        free_at_s = start_s + transmission.duration_s
+        intervals.append(Interval(state="active", start_s=start_s, end_s=free_at_s, joules=active_joules(power, transmission)))
+    if intervals:
+        intervals.append(_drawn("tail", free_at_s, free_at_s + states.tail_s, states.tail_watts))
+    return intervals
+
+
+def _drawn(state: Literal["promotion", "tail"], start_s: float, end_s: float, watts: float) -> Interval:
+    return Interval(state=state, start_s=start_s, end_s=end_s, joules=watts * (end_s - start_s))
 
 
 def shares_joules(power: RadioPower, transmissions: Iterable[Transmission]) -> list[float]:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.energy.meter import HostEnergy, metered
-from drlctl.runtime.energy.rapl import POWERCAP, RaplMeter, energy_difference, find_zones
+from drlctl.runtime.energy.meter import HostEnergy
+from drlctl.runtime.energy.rapl import POWERCAP, energy_difference, rapl_meter
 
 RANGE_UJ = 262_143_328_850
 
@@ -36,20 +36,18 @@ def two_packages(tmp_path: Path) -> tuple[Path, Path]:
 
 def test_packages_are_counted_once(tmp_path: Path, two_packages: tuple[Path, Path]) -> None:
     """The energy is the sum over packages, without cores, platform and duplicate counters."""
-    with metered(RaplMeter(tmp_path)) as meter:
-        two_packages[0].write_text("6500000\n")
-        two_packages[1].write_text("7250000\n")
+    meter = rapl_meter(tmp_path)
+    two_packages[0].write_text("6500000\n")
+    two_packages[1].write_text("7250000\n")
     reading = meter.read()
     assert reading.joules == pytest.approx(1.5 + 0.25)
     assert "package-0, package-1" in reading.note
-    assert [zone.name for zone in find_zones(tmp_path)] == ["package-0", "package-1"]
 
 
 def test_a_counter_that_wraps_goes_on(tmp_path: Path) -> None:
     """Energy stays correct when a counter wraps around."""
     counter = write_zone(tmp_path, "intel-rapl:0", "package-0", RANGE_UJ - 2_000_000)
-    meter = RaplMeter(tmp_path)
-    meter.start()
+    meter = rapl_meter(tmp_path)
     counter.write_text("3000000\n")
     assert meter.read().joules == pytest.approx(5.0)
     counter.write_text("2000000\n")
@@ -57,11 +55,10 @@ def test_a_counter_that_wraps_goes_on(tmp_path: Path) -> None:
 
 
 def test_only_what_comes_after_start_counts(tmp_path: Path) -> None:
-    """Energy before `start` does not count."""
+    """Energy before the meter is made does not count."""
     counter = write_zone(tmp_path, "intel-rapl:0", "package-0", 0)
-    meter = RaplMeter(tmp_path)
     counter.write_text("8000000\n")
-    meter.start()
+    meter = rapl_meter(tmp_path)
     counter.write_text("9000000\n")
     assert meter.read().joules == pytest.approx(1.0)
 
@@ -69,8 +66,7 @@ def test_only_what_comes_after_start_counts(tmp_path: Path) -> None:
 def test_a_host_without_counters_says_so(tmp_path: Path) -> None:
     """Without counters, there is no energy but a reason."""
     for root in (tmp_path, tmp_path / "absent"):
-        with metered(RaplMeter(root)) as meter:
-            assert not meter.counters
+        meter = rapl_meter(root)
         reading = meter.read()
         assert reading.joules is None
         assert "no RAPL packages" in reading.note
@@ -78,7 +74,7 @@ def test_a_host_without_counters_says_so(tmp_path: Path) -> None:
 
 def test_this_host_gives_a_figure_or_a_reason() -> None:
     """On the test machine, the meter returns an energy or a reason."""
-    reading = RaplMeter(POWERCAP).read()
+    reading = rapl_meter(POWERCAP).read()
     assert (reading.joules is None) == reading.note.startswith("not measured")
 
 
@@ -86,17 +82,17 @@ def test_this_host_gives_a_figure_or_a_reason() -> None:
 def test_without_permission_it_says_who_may(tmp_path: Path) -> None:
     """Without permission, the reason says that only root can read the counters."""
     write_zone(tmp_path, "intel-rapl:0", "package-0", 0).chmod(0o000)
-    assert "only root may read" in RaplMeter(tmp_path).read().note
+    assert "only root may read" in rapl_meter(tmp_path).read().note
 
 
 def test_unreadable_counters_are_no_crash(tmp_path: Path) -> None:
     """Counters that are invalid or disappear give no energy but a reason."""
     counter = write_zone(tmp_path, "intel-rapl:0", "package-0", 0)
-    meter = RaplMeter(tmp_path)
+    meter = rapl_meter(tmp_path)
     counter.unlink()
     assert "cannot read a counter" in meter.read().note
     counter.write_text("nonsense\n")
-    assert RaplMeter(tmp_path).read().joules is None
+    assert rapl_meter(tmp_path).read().joules is None
 
 
 def test_modelled_and_measured_stand_side_by_side() -> None:

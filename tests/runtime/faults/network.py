@@ -18,7 +18,8 @@ from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Refused, Submit
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Connect, Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
-from drlctl.runtime.transport.frames import Frame, num_bytes, to_frames, unseal
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.machines import CONTROLLER, Worker
 from tests.runtime.protocol_helpers import decision, image

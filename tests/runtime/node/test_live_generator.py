@@ -79,9 +79,8 @@ def test_the_picture_comes_back_whole(session: Session, painted: np.ndarray, end
     """At any cut, the client gets the image of the whole network."""
     assert end > 1
     for cuts in itertools.combinations_with_replacement(range(end + 1), 2):
-        outcome, picture = session.infer_output("painter", LATENT, 5.0, whole(cuts), fresh=True)
+        outcome, (picture,) = session.infer_tensors("painter", [LATENT], 5.0, whole(cuts), fresh=True)
         assert (outcome.status, outcome.prediction, outcome.decision) == ("ok", None, whole(cuts)), outcome.message
-        assert picture is not None
         assert picture.dtype == painted.dtype
         np.testing.assert_allclose(picture, painted, rtol=0, atol=1e-5)
 
@@ -89,15 +88,15 @@ def test_the_picture_comes_back_whole(session: Session, painted: np.ndarray, end
 def test_a_remembered_picture_comes_back_too(session: Session, painted: np.ndarray, end: int) -> None:
     """The edge's cache returns the image, too."""
     for _ in range(2):
-        outcome, picture = session.infer_output("painter", LATENT, 5.0, whole((0, end)))
+        outcome, (picture,) = session.infer_tensors("painter", [LATENT], 5.0, whole((0, end)))
     assert outcome.reused == "cache-exact"
     np.testing.assert_allclose(picture, painted, rtol=0, atol=1e-5)
 
 
 def test_only_whoever_asks_is_sent_the_picture(session: Session, end: int) -> None:
     """The image is sent only if the client asks for it, and failed requests have none."""
-    outcome, picture = session.infer_output("painter", LATENT[:, :4], 5.0, whole((end, end)))
-    assert (outcome.status, picture) == ("bad_input", None)
+    outcome, outputs = session.infer_tensors("painter", [LATENT[:, :4]], 5.0, whole((end, end)))
+    assert (outcome.status, outputs) == ("bad_input", [])
     session.send(Submit(request_id=7, model="painter", deadline_s=5.0, decision=whole((end, end))), LATENT)
     received = session.receive(5.0)
     assert received is not None

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
-from drlctl.runtime.inference.cache import CacheConfig, Sketcher, fingerprint
+from drlctl.runtime.inference.cache import CacheConfig, Sketcher
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Ack, Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
@@ -66,7 +66,7 @@ def images(digits_model: Path) -> list[np.ndarray]:
     sketches: list[int] = []
     sketcher = Sketcher([Engine(digits_model).manifest.input])
     for image in load_examples(digits_model, "test").images:
-        sketch = int.from_bytes(fingerprint([image], sketcher).sketch or b"")
+        sketch = int.from_bytes(sketcher.sketch([image]) or b"")
         if all((sketch ^ other).bit_count() > 2 * MAX_DISTANCE for other in sketches):
             taken.append(image)
             sketches.append(sketch)
@@ -154,7 +154,7 @@ def test_a_similar_picture_is_a_hit_within_the_bound_only(session: Session, imag
     near = image.copy()
     near[..., 10, 10] ^= 1
     sketcher = Sketcher([Engine(digits_model).manifest.input])
-    bits = [int.from_bytes(fingerprint([picture], sketcher).sketch or b"") for picture in (image, near)]
+    bits = [int.from_bytes(sketcher.sketch([picture]) or b"") for picture in (image, near)]
     assert (bits[0] ^ bits[1]).bit_count() <= MAX_DISTANCE
     first = answer_of(session, image, decision((7, 7)))
     second = answer_of(session, near, decision((7, 7)))

@@ -7,7 +7,7 @@ import pytest
 from drlctl.envs.make import shipped_profile
 from drlctl.runtime.messages import TIERS, Breakdown, Decision, Outcome
 from drlctl.runtime.profiling.profile import tier_stages
-from drlctl.runtime.profiling.requests import Requests, rate_of, typical, with_real_times
+from drlctl.runtime.profiling.requests import RequestSender, rate_of, typical, with_real_times
 from drlctl.runtime.progress import silent
 
 PROFILE = shipped_profile("grocery")
@@ -18,7 +18,7 @@ CODEC_S = (0.03, 0.005, 0.006)
 RATES_BYTES_PER_S = (2e5, 3e6)
 
 
-class KnownHosts(Requests):
+class KnownHosts(RequestSender):
     """Answers with the times above, and 20 ms more on each link. In each series one computation stalls."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
-from drlctl.runtime.profiling.profile import MeasuredRun, Profile
+from drlctl.runtime.profiling.profile import Profile, StagesCost
 from drlctl.runtime.profiling.tables.answers import make_answers
 from drlctl.runtime.profiling.tables.assemble import merge_blocks, profile_from_tables
 from drlctl.runtime.profiling.tables.config import TableConfig, load_tables
@@ -96,7 +96,7 @@ def test_a_machine_that_the_table_lacks(tmp_path: Path) -> None:
 def test_blocks_that_were_measured_together(tmp_path: Path) -> None:
     text = "tier,block,seconds,bytes\n,0,,9\ndevice,0-1,0.5,4\ndevice,0-1,0.7,4\nedge,1-2,0.1,1\nedge,0-2,0.15,1\n"
     info = read(tmp_path, text).variants["fp32"]
-    assert info.runs["device"] == {"0-1": MeasuredRun(0.6)}  # the mean of repeated measurements
+    assert info.runs["device"] == {"0-1": StagesCost(0.6)}  # the mean of repeated measurements
     assert [cuts for cuts in ((0, 0), (0, 2), (1, 1), (1, 2), (2, 2)) if info.can_run(cuts, 2)] == [(0, 2), (1, 2)]
     assert info.compute_s("edge", 0, 2) == 0.15
 
@@ -151,9 +151,9 @@ def test_dynasplit(tmp_path: Path) -> None:
 """
     profile = read(tmp_path, text)
     served, alone = profile.variants["1800-off-True"], profile.variants["1800-off-False"]
-    assert served.runs["edge"] == {"0-2": MeasuredRun(0.09, 60.5), "1-2": MeasuredRun(0.07, 50)}
+    assert served.runs["edge"] == {"0-2": StagesCost(0.09, 60.5), "1-2": StagesCost(0.07, 50)}
     assert served.joules((1, 2), 2) == 51
-    assert alone.runs == {"device": {"0-2": MeasuredRun(0.4, 3)}}
+    assert alone.runs == {"device": {"0-2": StagesCost(0.4, 3)}}
     assert served.cut_bytes[:2] == (2048, 1024)
 
 

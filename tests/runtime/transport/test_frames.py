@@ -84,8 +84,8 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.transport.codecs import CODECS
-from drlctl.runtime.transport.codecs.payload import pack, unpack
-from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, MAX_TENSOR_BYTES, from_frames, num_bytes, seal, to_frames, unseal
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
+from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, from_frames, num_bytes, seal, to_frames, unseal
 
 DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
 NODE = NodeView(backlog_s=0.1, num_waiting=1, num_own=2, age_s=0.05)
@@ -264,9 +264,11 @@ def test_sizes_are_bounded_before_decoding(frames: list[bytes], words: str) -> N
 def test_the_sender_hears_at_once_what_is_too_large(codec: str) -> None:
     """Sending a too large tensor raises an error, and the largest allowed one can be received."""
     largest = np.zeros(MAX_TENSOR_BYTES, dtype=np.uint8)
-    assert from_frames(to_frames(Ack(request_id=1), [largest], codec))[1][0].size == MAX_TENSOR_BYTES
+    assert from_frames(seal(Ack(request_id=1), pack([largest], codec)))[1][0].size == MAX_TENSOR_BYTES
     with pytest.raises(InvalidTensor, match=f"at most {MAX_TENSOR_BYTES}"):
-        to_frames(Ack(request_id=1), [largest, np.zeros(1, dtype=np.uint8)], codec)
+        pack([largest, np.zeros(1, dtype=np.uint8)], codec)
+    with pytest.raises(InvalidTensor):
+        to_frames(Ack(request_id=1), [largest, np.zeros(1, dtype=np.uint8)])
 
 
 @pytest.mark.parametrize("num_bytes", [0, 3, 5, 60_000_000])
@@ -351,7 +353,7 @@ ACTIVATIONS = np.maximum(np.random.default_rng(0).normal(size=(1, 8, 6, 6)), 0.0
 
 def tampered(codec: str, position: int, value: object, tensor: np.ndarray = ACTIVATIONS) -> list[bytes]:
     """An encoded message with one changed entry of its envelope: 1 specs, 2 codec, 3 headers."""
-    frames = [bytes(frame) for frame in to_frames(WORK, [tensor], codec)]
+    frames = [bytes(frame) for frame in seal(WORK, pack([tensor], codec))]
     envelope = msgspec.msgpack.decode(frames[0][4:])
     envelope[position] = value
     return [frames[0][:4] + msgspec.msgpack.encode(envelope), *frames[1:]]
@@ -361,7 +363,7 @@ def tampered(codec: str, position: int, value: object, tensor: np.ndarray = ACTI
 def test_tensors_travel_encoded(codec: str) -> None:
     """Tensors are sent with the codec, and integers stay the same."""
     sent = [ACTIVATIONS, IMAGE, np.float32(2.0).reshape(())]
-    message, got = from_frames([bytes(frame) for frame in to_frames(WORK, sent, codec)])
+    message, got = from_frames([bytes(frame) for frame in seal(WORK, pack(sent, codec))])
     assert message == WORK
     for tensor, arrived in zip(sent, got, strict=True):
         encoded = CODECS[codec].encode(tensor)
@@ -380,10 +382,10 @@ def test_identity_adds_nothing_to_the_wire() -> None:
 
 @pytest.mark.parametrize("codec", ["identity", "int8+zstd"])
 def test_packing_elsewhere_gives_the_same_frames(codec: str) -> None:
-    """`pack` and `seal` give the frames of `to_frames`, and `unseal` and `unpack` invert them."""
+    """Without a codec, `pack` and `seal` give the frames of `to_frames`. `unseal` and `unpack` invert them."""
     payload = pack([ACTIVATIONS, IMAGE], codec)
     frames = [bytes(frame) for frame in seal(WORK, payload)]
-    assert frames == [bytes(frame) for frame in to_frames(WORK, [ACTIVATIONS, IMAGE], codec)]
+    assert (frames == [bytes(frame) for frame in to_frames(WORK, [ACTIVATIONS, IMAGE])]) is (codec == "identity")
     message, received = unseal(frames)
     assert (message, received.codec, received.specs) == (WORK, codec, payload.specs)
     unpacked = unpack(received)
@@ -396,7 +398,7 @@ def test_packing_elsewhere_gives_the_same_frames(codec: str) -> None:
 def test_sending_with_an_unknown_codec_is_refused() -> None:
     """Sending with an unknown codec raises an error that lists the known ones."""
     with pytest.raises(InvalidDecision, match="unknown codec 'zip'"):
-        to_frames(WORK, [ACTIVATIONS], "zip")
+        seal(WORK, pack([ACTIVATIONS], "zip"))
 
 
 @pytest.mark.parametrize(
@@ -438,7 +440,7 @@ def test_an_empty_tensor_of_an_impossible_shape_is_malformed() -> None:
 @given(st.sampled_from(sorted(set(CODECS) - {"identity"})), st.data())
 def test_a_mutated_encoded_message_decodes_or_is_malformed(codec: str, data: st.DataObject) -> None:
     """An encoded message with flipped bytes is malformed, or decodes to a valid message."""
-    frames = [bytearray(frame) for frame in to_frames(WORK, [ACTIVATIONS, IMAGE], codec)]
+    frames = [bytearray(frame) for frame in seal(WORK, pack([ACTIVATIONS, IMAGE], codec))]
     for _ in range(data.draw(st.integers(1, 4))):
         frame = data.draw(st.sampled_from(frames))
         frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))

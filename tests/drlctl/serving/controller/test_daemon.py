@@ -22,7 +22,8 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import Decided, FitStop, Ping, Pong, Refused
-from drlctl.runtime.transport.frames import Frame, to_frames
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.status import Questions

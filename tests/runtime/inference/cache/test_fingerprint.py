@@ -1,12 +1,12 @@
-"""Tests of the digests and sketches of inputs."""
+"""Tests of the sketches of inputs."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.inference.cache.fingerprint import Sketcher, fingerprint
+from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.inference.cache.fingerprint import SKETCH_BITS, Sketcher
 from drlctl.runtime.messages import TensorSpec
 
 PICTURE = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
@@ -22,33 +22,12 @@ def differing_bits(left: bytes | None, right: bytes | None) -> int:
     return (int.from_bytes(left, "big") ^ int.from_bytes(right, "big")).bit_count()
 
 
-def test_equal_inputs_share_their_digest() -> None:
-    """Equal inputs have the same digest in any memory layout."""
-    assert fingerprint([picture(1)]).digest == fingerprint([np.asfortranarray(picture(1))]).digest
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        [np.zeros((2, 3), dtype=np.float32)],
-        [np.zeros((3, 2), dtype=np.int32)],
-        [np.zeros(6, dtype=np.float32)],
-        [np.zeros((3, 1), dtype=np.float32), np.zeros((3, 1), dtype=np.float32)],
-        [np.zeros((3, 2), dtype=np.float32), np.zeros(0, dtype=np.float32)],
-        [],
-    ],
-)
-def test_shape_dtype_and_grouping_are_part_of_the_digest(other: list[np.ndarray]) -> None:
-    """The digest depends on shapes, dtypes and the division into tensors."""
-    assert fingerprint([np.zeros((3, 2), dtype=np.float32)]).digest != fingerprint(other).digest
-
-
 def test_sketch_bits_are_the_signs_of_projections() -> None:
     """Each bit of a sketch is the sign of a projection of the centred input on a seeded direction."""
     values = np.array([3.0, -1.0, 0.0, 2.0], dtype=np.float32)
-    directions = np.random.default_rng(5).standard_normal((4, 64), dtype=np.float32)
+    directions = np.random.default_rng(0).standard_normal((4, SKETCH_BITS), dtype=np.float32)
     expected = np.packbits((values - 1.0) @ directions > 0).tobytes()
-    assert Sketcher([TensorSpec(shape=(4,), dtype="float32")], num_bits=64, seed=5).sketch([values]) == expected
+    assert Sketcher([TensorSpec(shape=(4,), dtype="float32")]).sketch([values]) == expected
 
 
 @pytest.mark.parametrize("degrees", [10, 45, 90])
@@ -57,10 +36,10 @@ def test_differing_bits_measure_the_angle(degrees: int) -> None:
     radians = np.deg2rad(degrees)
     first = np.array([1, -1, 0, 0], dtype=np.float32)
     second = np.cos(radians) * first + np.sin(radians) * np.array([0, 0, 1, -1], dtype=np.float32)
-    sketcher = Sketcher([TensorSpec(shape=(4,), dtype="float32")], num_bits=4096)
-    share = differing_bits(sketcher.sketch([first]), sketcher.sketch([second.astype(np.float32)])) / 4096
+    sketcher = Sketcher([TensorSpec(shape=(4,), dtype="float32")])
+    share = differing_bits(sketcher.sketch([first]), sketcher.sketch([second.astype(np.float32)])) / SKETCH_BITS
     expected = degrees / 180
-    assert share == pytest.approx(expected, abs=4 * np.sqrt(expected * (1 - expected) / 4096))
+    assert share == pytest.approx(expected, abs=4 * np.sqrt(expected * (1 - expected) / SKETCH_BITS))
 
 
 def test_brightness_and_contrast_do_not_change_a_sketch() -> None:
@@ -89,15 +68,7 @@ def test_inputs_without_a_direction_have_no_sketch(value: float) -> None:
     assert sketcher.sketch([np.full((1, 1, 20, 20), value, dtype=np.float32)]) is None
 
 
-def test_foreign_shapes_and_sizes_are_refused() -> None:
-    """Inputs of another shape, and sketch sizes that are no multiple of 64, are refused."""
+def test_foreign_shapes_are_refused() -> None:
+    """Inputs of another shape are refused."""
     with pytest.raises(InvalidTensor, match="expected tensors of shapes"):
         Sketcher([PICTURE]).sketch([picture(1)[0]])
-    with pytest.raises(InvalidInput, match="multiple of 64"):
-        Sketcher([PICTURE], num_bits=100)
-
-
-def test_fingerprint_has_a_sketch_only_with_a_sketcher() -> None:
-    """A fingerprint has a sketch only if a sketcher is given."""
-    bare, full = fingerprint([picture(1)]), fingerprint([picture(1)], Sketcher([PICTURE]))
-    assert (bare.sketch, bare.num_bytes, full.num_bytes) == (None, 32, 64)

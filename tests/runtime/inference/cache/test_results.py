@@ -51,7 +51,7 @@ def test_equal_inputs_come_first_then_the_nearest() -> None:
     assert exact is not None
     assert (exact.kind, value_of(exact)) == ("exact", 3.0)
     assert nearest is not None
-    assert (nearest.kind, nearest.distance, value_of(nearest)) == ("similar", 1, 2.0)
+    assert (nearest.kind, value_of(nearest)) == ("similar", 2.0)
     assert cache.lookup(ASKED, key(4, 0b1111000), 0.0) is None
 
 
@@ -78,7 +78,7 @@ def test_counters_by_hand() -> None:
     assert cache.lookup(ASKED, key(1, 0), 3.0) is None
     assert cache.lookup(ASKED, key(2, 0xFF), 12.0) is None
     cache.clear()
-    assert msgspec.structs.asdict(cache.counters()) == {
+    assert cache.counters == {
         "hits_exact": 1,
         "hits_similar": 1,
         "misses": 2,
@@ -90,6 +90,18 @@ def test_counters_by_hand() -> None:
         "evicted_invalidated": 1,
     }
     assert (len(cache), cache.num_bytes) == (0, 0)
+
+
+def test_an_entry_expires_after_its_own_lifetime() -> None:
+    """Neither use nor a time that goes back extends a lifetime, and a shorter one ends with the entry that had it."""
+    cache = ResultCache(CacheConfig(ttl_s=10.0))
+    cache.store(ASKED, key(1), answer(1.0), 1.0)
+    cache.store(ASKED, key(2), answer(2.0), 0.0, left_s=2.0)
+    cache.store(ASKED, key(3), answer(3.0), 1.0, left_s=2.0)
+    cache.store(ASKED, key(3), answer(4.0), 2.0)
+    assert [(each.number, each.left_s) for each in cache.since(0, 2.5)] == [(1, 8.5), (2, 0.5), (4, 9.5)]
+    assert [value_of(cache.lookup(ASKED, key(number), 3.0)) for number in (1, 2, 3)] == [1.0, None, 4.0]
+    assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [None, None, 4.0]
 
 
 def test_a_cleared_cache_knows_nothing() -> None:
@@ -198,7 +210,7 @@ def _check(hit: Hit | None, rows: list[tuple[Question, Fingerprint, float, float
         assert (hit.kind, value_of(hit)) == ("exact", exact[0])
     elif least <= bound:
         assert hit is not None
-        assert (hit.kind, hit.distance, distances[value_of(hit) or 0.0]) == ("similar", least, least)
+        assert (hit.kind, distances[value_of(hit) or 0.0]) == ("similar", least)
     else:
         assert hit is None
 

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.inference.cache import Sketcher, fingerprint
+from drlctl.runtime.inference.cache import Sketcher
 from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredictor, ExitDifficulty
 from drlctl.runtime.inference.image_features import thumbnail
 from drlctl.runtime.inference.logistic import Logistic
@@ -49,7 +49,8 @@ def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
     requested = job()
     seen = inspector.inspect(requested)
     assert seen.fingerprint is not None
-    assert seen.fingerprint.sketch == fingerprint([PICTURE], requested.sketcher).sketch
+    assert requested.sketcher is not None
+    assert seen.fingerprint.sketch == requested.sketcher.sketch([PICTURE])
     assert seen.thumbnail is not None
     np.testing.assert_array_equal(seen.thumbnail, thumbnail(PICTURE, 4))
     assert seen.payload is requested.payload

@@ -8,12 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.inference.batching import BatchingConfig, BatchKey, affine_batch_s
+from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from tests.runtime.queue_simulation import KEY, Arrival, measure, run, simulate
 
-OTHER = BatchKey(model="m", variant="int8", start=0, stop=1, exit=None)
+OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 
 
@@ -29,7 +30,7 @@ def make_queue(tenants: str = "ab", **batching: float) -> TenantQueue:
 
 
 def offer(
-    queue: TenantQueue, jobs: list[tuple[str, BatchKey | None]], left_s: float = math.inf, at_s: float = 0.0, first_id: int = 0
+    queue: TenantQueue, jobs: list[tuple[str, Segment | None]], left_s: float = math.inf, at_s: float = 0.0, first_id: int = 0
 ) -> None:
     """Offer jobs of 1 s for these tenants, numbered in order."""
     for number, (tenant, key) in enumerate(jobs, first_id):
@@ -162,7 +163,7 @@ JOBS = st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from([KEY, OTHER]))
 
 @given(JOBS, st.integers(1, 6), st.sampled_from([0.0, 0.6, 1.2, 3.0]), st.floats(0, 20), st.sampled_from([0.0, 0.2, 5.0]))
 def test_a_new_job_waits_for_one_batch_per_tenant(
-    jobs: list[tuple[str, BatchKey]], max_batch: int, max_stretch_s: float, at_s: float, credit_s: float
+    jobs: list[tuple[str, Segment]], max_batch: int, max_stretch_s: float, at_s: float, credit_s: float
 ) -> None:
     """An idle tenant's new job waits at most for the running batch and one batch of each other tenant."""
     arrivals = [Arrival(at_s=0.0, seconds=1.0, tenant=name, key=key) for name, key in jobs]
@@ -182,7 +183,7 @@ def test_a_new_job_waits_for_one_batch_per_tenant(
 
 
 @given(JOBS, st.integers(1, 6))
-def test_batching_never_takes_longer(jobs: list[tuple[str, BatchKey]], max_batch: int) -> None:
+def test_batching_never_takes_longer(jobs: list[tuple[str, Segment]], max_batch: int) -> None:
     """With batching, all work is completed no later than without."""
     arrivals = [Arrival(at_s=index / 4, seconds=1.0, tenant=name, key=key) for index, (name, key) in enumerate(jobs)]
     plain = simulate(make_queue("abc"), arrivals, lambda rows: affine(len(rows)))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.transport.codecs.raw import Sparse
-from drlctl.runtime.transport.codecs.topk import TopK, largest
+from drlctl.runtime.transport.codecs.topk import TopKCodec, largest
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_the_frame_is_values_then_indices() -> None:
     """A frame has the kept values, followed by the code of their positions."""
     tensor = np.zeros(20, np.float32)
     tensor[[3, 12, 15]] = [1.0, -9.0, 4.0]
-    encoded = TopK(10).encode(tensor)
+    encoded = TopKCodec(10).encode(tensor)
     assert encoded.header.parameters == Sparse(num_kept=2)
     assert bytes(encoded.frame) == np.array([-9.0, 4.0], np.float32).tobytes() + bytes([0b1000_10_00, 0b1])
 
@@ -38,4 +38,4 @@ def test_the_frame_is_values_then_indices() -> None:
 def test_a_density_is_a_percentage(density_percent: int) -> None:
     """A density outside 1 to 100 percent is refused."""
     with pytest.raises(ValueError, match=r"in 1\.\.100"):
-        TopK(density_percent)
+        TopKCodec(density_percent)

@@ -1,4 +1,4 @@
-"""The filter of one stream: decides for each frame whether the model must process it.
+"""The frame filter: decides for each frame of a stream whether the model must process it.
 
     first       no earlier frame                                        process
     stale       the last processed frame is too old                     process
@@ -7,6 +7,8 @@
     changed     else                                                    process
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they exceed the threshold.
+Source: Kang et al., "NoScope: optimizing neural network queries over video at scale", VLDB 2017, section 5, whose detectors use the mean
+squared error of frames or blocks. Mean absolute differences are in grey levels, so that a threshold has the same meaning for all pictures.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.inference.filter import difference
+from drlctl.runtime.inference.image_features import block_means
 from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
-MEASURES = {"blocked": difference.blocked, "mean": difference.mean}
-"""Difference functions for thumbnails by name."""
+NUM_BLOCKS = 8
+"""Blocks per side. An object of interest is assumed to cover about an eighth of the picture's width."""
 
 A = TypeVar("A")
 
@@ -43,12 +45,16 @@ class FilterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         check_ranges(self)
 
 
+def difference(left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]) -> float:
+    """The mean absolute difference of two thumbnails, in grey levels. `blocked`: the largest of any block, which shows small objects."""
+    levels = np.abs(left - right)
+    return float(block_means(levels, NUM_BLOCKS, NUM_BLOCKS).max() if measure == "blocked" else levels.mean())
+
+
 class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
     """The filter's decision on one frame."""
 
     reason: Reason
-    difference: float
-    """Grey levels; infinite without a processed frame."""
     thumbnail: np.ndarray
     at_s: float
     """Time of the frame."""
@@ -67,27 +73,22 @@ class StreamFilter(Generic[A]):
 
     def __init__(self, config: FilterConfig) -> None:
         self._config = config
-        self._measure = MEASURES[config.measure]
         self._reference: FilterResult | None = None
-        self._answer: A | None = None
-
-    @property
-    def answer(self) -> A | None:
+        self.answer: A | None = None
         """The answer to the last processed frame; None before the first."""
-        return self._answer
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/image_features.py)."""
         reference = self._reference
         if reference is None or reference.thumbnail.shape != small.shape:
-            return FilterResult(reason="first", difference=float("inf"), thumbnail=small, at_s=at_s)
-        differs = float(self._measure(small, reference.thumbnail))
-        return FilterResult(reason=self._reason(differs, at_s - reference.at_s), difference=differs, thumbnail=small, at_s=at_s)
+            return FilterResult(reason="first", thumbnail=small, at_s=at_s)
+        differs = difference(small, reference.thumbnail, self._config.measure)
+        return FilterResult(reason=self._reason(differs, at_s - reference.at_s), thumbnail=small, at_s=at_s)
 
     def processed(self, result: FilterResult, answer: A) -> None:
         """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
-            self._reference, self._answer = result, answer
+            self._reference, self.answer = result, answer
 
     def _reason(self, differs: float, age_s: float) -> Reason:
         if age_s >= self._config.max_age_s:

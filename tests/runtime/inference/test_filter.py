@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
-from drlctl.runtime.inference.filter.difference import blocked, mean
+from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter, difference
 from drlctl.runtime.inference.image_features import thumbnail
 
 
@@ -31,8 +30,8 @@ def test_differences_by_hand() -> None:
     still = np.zeros((16, 16), dtype=np.float32)
     moved = still.copy()
     moved[4:6, 8:10] = 64.0
-    assert (mean(still, moved), mean(moved, still)) == (1.0, 1.0)
-    assert (blocked(still, moved), blocked(moved, still)) == (64.0, 64.0)
+    assert (difference(still, moved, "mean"), difference(moved, still, "mean")) == (1.0, 1.0)
+    assert (difference(still, moved, "blocked"), difference(moved, still, "blocked")) == (64.0, 64.0)
 
 
 def test_results_by_hand() -> None:
