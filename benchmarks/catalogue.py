@@ -75,7 +75,7 @@ def _report(name: str, cost_model: CostModel, limit: int) -> float:
     seconds = time.perf_counter() - started_at_s
     members = [cost_model.find(decision) for decision in catalogue.decisions]
     mean, worst = regret(cost_model, members, SAMPLES, FRESH_SEED)
-    print(f"{name:<10}{catalogue.num_valid:>7}{len(members):>9}{mean:>10.3%}{worst:>10.2%}{seconds:>10.1f}", flush=True)
+    print(f"{name:<10}{cost_model.num_decisions:>7}{len(members):>9}{mean:>10.3%}{worst:>10.2%}{seconds:>10.1f}", flush=True)
     return mean
 
 

@@ -38,7 +38,7 @@ def random_bundle() -> Bundle:
     scenario = load_scenario("congested")
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         every = build_cost_model(load_profile(path), scenario)
-    cost_model: CostModel = every.restrict(build_catalogue(every, samples=2000).decisions)
+    cost_model: CostModel = build_catalogue(every, samples=2000)
     shape = NetworkShape(
         state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE, prior_index=PRIOR_INDEX
     )

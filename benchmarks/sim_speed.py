@@ -22,7 +22,6 @@ import numpy as np
 
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder
 from drlctl.envs.make import resolve
-from drlctl.envs.simulation.choose import BatchSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.vectorised.simulator import SimStep, VectorSim
 
@@ -55,7 +54,9 @@ def main(num_envs: int = 256, scenario_name: str = "congested") -> None:
     measure(f"event-driven simulator, {few.shape[1]} environments", by_events, few, step_only, num_episodes=3)
 
 
-def measure(label: str, sim: BatchSim, actions: np.ndarray, use: Callable[[SimStep], object], num_episodes: int = NUM_EPISODES) -> None:
+def measure(
+    label: str, sim: VectorSim | EventSim, actions: np.ndarray, use: Callable[[SimStep], object], num_episodes: int = NUM_EPISODES
+) -> None:
     """Time episodes in which `use` is called after each step."""
     rates = []
     for _ in range(num_episodes):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Annotated, Literal
 
 import msgspec
@@ -30,43 +29,22 @@ SHIFT_PIXELS = 1
 """Largest shift in each direction."""
 
 
-def unchanged(picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Return the picture as it is."""
-    return picture
-
-
-def brightness(picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Add the same random value to all pixels."""
-    return _levels(picture + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
-
-
-def noise(picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Add independent Gaussian noise to every pixel."""
-    return _levels(picture + rng.normal(0.0, NOISE_LEVELS, picture.shape))
-
-
-def shift(picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Shift the picture by a random number of pixels, and repeat its border."""
-    height, width = picture.shape[-2:]
-    down, right = rng.integers(-SHIFT_PIXELS, SHIFT_PIXELS, size=2, endpoint=True)
-    rows, columns = np.arange(height) - down, np.arange(width) - right
-    return picture[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
-
-
-PERTURBATIONS: dict[PerturbationName, Callable[[np.ndarray, np.random.Generator], np.ndarray]] = {
-    "brightness": brightness,
-    "noise": noise,
-    "none": unchanged,
-    "shift": shift,
-}
-"""name -> perturbation"""
-
-
 def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Apply a perturbation.  Raises InvalidTensor unless the picture is uint8 [..., H, W]."""
     if picture.dtype != np.uint8 or picture.ndim < 2:
         raise InvalidTensor(f"perturbations need uint8 pictures [..., H, W], got {picture.dtype}{list(picture.shape)}; use 'none'")
-    return PERTURBATIONS[name](picture, rng)
+    match name:
+        case "none":
+            return picture
+        case "brightness":  # the same random value for all pixels
+            return _levels(picture + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
+        case "noise":  # independent for every pixel
+            return _levels(picture + rng.normal(0.0, NOISE_LEVELS, picture.shape))
+        case "shift":  # the border is repeated
+            height, width = picture.shape[-2:]
+            down, right = rng.integers(-SHIFT_PIXELS, SHIFT_PIXELS, size=2, endpoint=True)
+            rows, columns = np.arange(height) - down, np.arange(width) - right
+            return picture[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
 
 
 def _levels(values: np.ndarray) -> np.ndarray:

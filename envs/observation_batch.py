@@ -68,7 +68,7 @@ TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
 """The rows of `Observation.trends`."""
 
 
-class _Row:
+class _RawField:
     """A row of the matrix as an attribute: reading returns a view [N], and assigning writes into the matrix."""
 
     def __set_name__(self, owner: type[RawState], name: str) -> None:
@@ -95,73 +95,60 @@ class RawState:
 
     __slots__ = ("difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity")
 
-    difficulty: FloatArray | None
-    file_bytes: FloatArray | None
-    max_similarity: FloatArray | None
-    job: FloatArray | None
-    loaded: Sequence[Loaded] | None
+    device_backlog_s = _RawField()
+    arrival_rate_per_s = _RawField()
+    uplink_delay_s = _RawField()
+    wan_delay_s = _RawField()
+    cloud_backlog_s = _RawField()
+    edge_backlog_s = _RawField()
+    cloud_age_s = _RawField()
+    edge_age_s = _RawField()
+    wan_outstanding_bytes = _RawField()
+    uplink_outstanding_bytes = _RawField()
+    uplink_rate_bytes_per_s = _RawField()
+    wan_rate_bytes_per_s = _RawField()
+    edge_reachable = _RawField()
+    cloud_reachable = _RawField()
+    deadline_s = _RawField()
+    uplink_age_s = _RawField()
+    wan_age_s = _RawField()
+    num_in_flight = _RawField()
+    device_num_own = _RawField()
+    edge_num_own = _RawField()
+    cloud_num_own = _RawField()
+    edge_num_waiting = _RawField()
+    cloud_num_waiting = _RawField()
+    uplink_overdue_s = _RawField()
+    radio_idle_s = _RawField()
+    neighbours_load = _RawField()
+    mean_neighbours_load = _RawField()
+    mean_edge_backlog_s = _RawField()
+    uplink_spread = _RawField()
+    mean_uplink_rate_bytes_per_s = _RawField()
+    mean_gap_s = _RawField()
+    recent_gap_s = _RawField()
 
-    device_backlog_s = _Row()
-    arrival_rate_per_s = _Row()
-    uplink_delay_s = _Row()
-    wan_delay_s = _Row()
-    cloud_backlog_s = _Row()
-    edge_backlog_s = _Row()
-    cloud_age_s = _Row()
-    edge_age_s = _Row()
-    wan_outstanding_bytes = _Row()
-    uplink_outstanding_bytes = _Row()
-    uplink_rate_bytes_per_s = _Row()
-    wan_rate_bytes_per_s = _Row()
-    edge_reachable = _Row()
-    cloud_reachable = _Row()
-    deadline_s = _Row()
-    uplink_age_s = _Row()
-    wan_age_s = _Row()
-    num_in_flight = _Row()
-    device_num_own = _Row()
-    edge_num_own = _Row()
-    cloud_num_own = _Row()
-    edge_num_waiting = _Row()
-    cloud_num_waiting = _Row()
-    uplink_overdue_s = _Row()
-    radio_idle_s = _Row()
-    neighbours_load = _Row()
-    mean_neighbours_load = _Row()
-    mean_edge_backlog_s = _Row()
-    uplink_spread = _Row()
-    mean_uplink_rate_bytes_per_s = _Row()
-    mean_gap_s = _Row()
-    recent_gap_s = _Row()
-
-    def __init__(self, **fields: npt.ArrayLike) -> None:
-        """All fields by name, as arrays [N] or scalars.  Raises TypeError for missing or unknown fields."""
-        if fields.keys() != ROW.keys():
-            raise TypeError(f"RawState fields: missing {sorted(ROW.keys() - fields.keys())}, unknown {sorted(fields.keys() - ROW.keys())}")
-        columns = [np.atleast_1d(np.asarray(fields[name], dtype=np.float64)) for name in RAW_FIELDS]
-        self.matrix: FloatArray = np.array(np.broadcast_arrays(*columns))
-        self.difficulty = self.file_bytes = self.max_similarity = self.job = self.loaded = None
-
-    @classmethod
-    def of_matrix(
-        cls,
+    def __init__(
+        self,
         matrix: FloatArray,
         difficulty: FloatArray | None = None,
         job: FloatArray | None = None,
         loaded: Sequence[Loaded] | None = None,
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
-    ) -> RawState:
+    ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
-        raw = cls.__new__(cls)
-        raw.matrix, raw.difficulty, raw.job, raw.loaded = matrix, difficulty, job, loaded
-        raw.file_bytes, raw.max_similarity = file_bytes, max_similarity
-        return raw
+        self.matrix = matrix
+        self.difficulty = difficulty
+        self.job = job
+        self.loaded = loaded
+        self.file_bytes = file_bytes
+        self.max_similarity = max_similarity
 
     @classmethod
     def empty(cls, num: int) -> RawState:
         """N states with zeros and reachable servers, to be filled in place."""
-        raw = cls.of_matrix(np.zeros((len(RAW_FIELDS), num)))
+        raw = cls(np.zeros((len(RAW_FIELDS), num)))
         raw.edge_reachable = raw.cloud_reachable = 1.0
         return raw
 
@@ -173,7 +160,7 @@ class RawState:
         matrix = np.array(_values(observation), dtype=np.float64).reshape(-1, 1)
         file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
-        return cls.of_matrix(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit)
+        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -194,7 +181,7 @@ class RawState:
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
         file_bytes = sizes if sizes.all() else None
         limits = np.array([observation.max_similarity for observation in observations])
-        return cls.of_matrix(
+        return cls(
             matrix,
             difficulty,
             job=np.concatenate(jobs, axis=1) if jobs else None,
@@ -206,7 +193,7 @@ class RawState:
     def part(self, columns: slice) -> RawState:
         """A range of the observations, without a copy."""
         difficulty, job = self.difficulty, self.job
-        return RawState.of_matrix(
+        return RawState(
             self.matrix[:, columns],
             difficulty[:, columns] if difficulty is not None else None,
             job[:, columns] if job is not None else None,

@@ -58,7 +58,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     | `candidates` | `(K, F)` | -5 to 5 | predicted cost, latency, waiting time and error of each decision |
     | `mask` | `(K,)` | 0 or 1 | 1 if the servers that the decision needs are reachable |
 
-    `drlctl.envs.features.encoder` describes every feature.  `action_masks` returns the mask for MaskablePPO.  An action with mask 0
+    docs/reference/features.md describes every feature.  `action_masks` returns the mask for MaskablePPO.  An action with mask 0
     is executed like any other, and its request usually fails.
 
     ## Rewards

@@ -47,24 +47,6 @@ class SharedSystem(Protocol):
         """The other devices' systems, which may run at the same time in threads of their own.  Closing this one closes them."""
 
 
-class Decider(Protocol):
-    """A policy as a system uses it: it decides one request at a time."""
-
-    def reset(self, seed: int) -> None:
-        """Start an episode."""
-
-    def decide(self, observation: Observation) -> Decision:
-        """Decide the observed request.  Raises DrlctlError if the policy has no decision for it."""
-
-
-@runtime_checkable
-class PopulatedSystem(Protocol):
-    """A simulated system with further devices, whose requests it decides itself."""
-
-    def decide_for_others(self, policy: Decider) -> None:
-        """Use a copy of this policy for the further devices, from the next episode on."""
-
-
 class JobReport(msgspec.Struct, frozen=True, kw_only=True):
     """Results of the training job in one episode."""
 
@@ -82,17 +64,11 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @runtime_checkable
-class TrainingSystem(Protocol):
+class TrainingSystem(System, Protocol):
     """A system that can run a training job beside its requests."""
 
     def reset(self, seed: int, *, tau: TauSpec | None = None) -> Step:
         """As `System.reset`.  `tau` is the rule that sets the job's tau; None: decisions set it."""
-
-    def execute(self, decision: Decision) -> Step:
-        """As `System.execute`."""
-
-    def close(self) -> None:
-        """As `System.close`."""
 
     def job_report(self) -> JobReport | None:
         """Results so far of the job in the current or last episode; None without a job."""

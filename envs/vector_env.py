@@ -16,7 +16,7 @@ from drlctl.envs.objective import OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict, action_space
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import batch_sim
+from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.vectorised.episode_batch import Ended
 from drlctl.envs.simulation.vectorised.simulator import POOL_SIZE
 from drlctl.runtime.errors import InvalidInput
@@ -65,8 +65,8 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         own_price: OwnPrice | None = None,
         view: ViewChoice = None,
     ) -> None:
-        """Arguments and errors as for `drlctl.envs.simulation.choose.batch_sim`, and `view` as in envs/features/view.py."""
-        self.sim = batch_sim(
+        """Arguments and errors as for `VectorSim`, and `view` as in envs/features/view.py."""
+        self.sim = simulator_class(scenario)(
             scenario,
             profile,
             num_envs,

@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.messages import MAX_NAME_CHARS, Decision
+from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.topology import require
 
@@ -97,6 +97,7 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> Reque
 
 BACKGROUND_ID = 1 << 49
 """Bit in the ids of background requests.  Requests of episodes and sessions (runtime/transport/session.py) do not have it."""
+BACKGROUND_BUDGET_S = 10.0
 
 
 def draw_background(config: BackgroundConfig, seed: int, until_s: float) -> np.ndarray:
@@ -142,3 +143,9 @@ def background_decision(config: BackgroundConfig, model: str, exit_ends: tuple[i
     """The decision of background requests, which run completely on the edge."""
     exit = config.exit % len(exit_ends)
     return Decision(model=model, variant=config.variant, cuts=(0, exit_ends[exit]), exit=exit)
+
+
+def background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
+    """The message of a background request.  Its picture stands for another user's input, so the cache must not answer it."""
+    request_id = BACKGROUND_ID | number
+    return Work(request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import drlctl
-from drlctl.agents.heuristics.greedy import greedy
+from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED
 
 ROOT = Path(__file__).parents[1]
@@ -18,7 +18,7 @@ SHORT = ["workload.num_requests=30", "evaluation.num_requests=30", "queue_factor
 
 class OwnGreedy:
     def __init__(self, decisions: drlctl.CostModel, catalogue: drlctl.CostModel) -> None:
-        self.decide = greedy(decisions, catalogue).decide
+        self.decide = Greedy(catalogue).decide
 
 
 def test_every_name_exists_and_is_documented() -> None:

@@ -20,7 +20,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts
 from drlctl.agents.heuristics.selection import device_to_edge
-from drlctl.agents.policy import NoDecision, Policy
+from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import Encoder, candidate_fields
@@ -137,13 +137,3 @@ class MuLinUCB(Bandit):
         if remembered is not None and self._leaves[remembered[0]]:
             latency_s = OutcomeQuantities(outcome).latency_s
             self.estimate.add(remembered[1], latency_s / self.cost_model.deadline_s - remembered[2])
-
-
-def linucb(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """LinUCB over the catalogue, the learned policy's candidates."""
-    return LinUCB(catalogue)
-
-
-def mu_linucb(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """MuLinUCB over all partition points of the full model between device and edge."""
-    return MuLinUCB(decisions)

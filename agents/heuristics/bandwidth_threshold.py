@@ -9,7 +9,6 @@ import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.agents.heuristics.selection import select
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -45,8 +44,3 @@ def idle_states(cost_model: CostModel, rates_bytes_per_s: FloatArray) -> RawStat
     raw.uplink_delay_s, raw.wan_delay_s = cost_model.uplink.delay_s, cost_model.wan.delay_s
     raw.deadline_s = cost_model.deadline_s
     return raw
-
-
-def bandwidth_threshold(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """The rule over the catalogue, the learned policy's candidates."""
-    return BandwidthThreshold(catalogue)

@@ -16,7 +16,6 @@ import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts, Rule
 from drlctl.agents.heuristics.selection import device_to_edge
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -35,8 +34,3 @@ class Dads(Rule):
         total_s, longest_s = stages.sum(axis=0), stages.max(axis=0)
         of_fastest = np.take_along_axis(longest_s, total_s.argmin(axis=0)[None], axis=0)
         return np.where(of_fastest * raw.arrival_rate_per_s < 1, total_s, longest_s)
-
-
-def dads(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """DADS over all partition points of the full model between device and edge, even those outside the catalogue."""
-    return Dads(decisions)

@@ -18,7 +18,6 @@ import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts, Rule
 from drlctl.agents.heuristics.selection import device_to_edge
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -54,13 +53,3 @@ class EdgentExtended(Rule):
 def in_time_first(latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray) -> FloatArray:
     """Values [D, N] that order decisions in time by `penalty` [D, 1] <= 100, then by latency, and put late ones behind, by latency."""
     return latency_s + MAX_SECONDS * np.where(latency_s <= deadline_s, penalty, 1000.0)
-
-
-def edgent(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """Edgent over all partition points between device and edge, of all exits, even those outside the catalogue."""
-    return Edgent(decisions)
-
-
-def edgent_extended(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """The extended form over the catalogue, the learned policy's candidates."""
-    return EdgentExtended(catalogue)

@@ -16,7 +16,6 @@ from safetensors.numpy import load_file
 from drlctl.agents.heuristics.queue_price import untuned
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
@@ -24,7 +23,7 @@ from drlctl.envs.features.encoder import (
     STATE_FIELDS,
     Encoder,
     candidate_fields,
-    state_size,
+    state_fields,
 )
 from drlctl.envs.objective import Objective
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -50,15 +49,10 @@ class Generalist(Rule):
         return -self._network.logits_batch(features.state, features.candidates, features.mask).T
 
 
-def generalist(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """The generalist over the catalogue."""
-    return Generalist(catalogue)
-
-
 def generalist_network(cost_model: CostModel) -> Weights:
     """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
     arrays = dict(_weights())
-    arrays["state_weight"] = _widened(arrays["state_weight"], state_size(cost_model))
+    arrays["state_weight"] = _widened(arrays["state_weight"], len(state_fields(cost_model)))
     arrays["candidate_weight"] = _widened(arrays["candidate_weight"], len(candidate_fields(cost_model)))
     hidden_size, candidate_size = arrays["candidate_weight"].shape
     shape = NetworkShape(

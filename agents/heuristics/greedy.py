@@ -6,7 +6,6 @@ The prediction includes queues, but not the effect on later requests, which `que
 from __future__ import annotations
 
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -20,8 +19,3 @@ class Greedy(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs."""
         return self.predictor.run(raw).cost
-
-
-def greedy(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """Greedy over the catalogue, the learned policy's candidates."""
-    return Greedy(catalogue)

@@ -20,7 +20,6 @@ import numpy as np
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.rule import Cuts, Rule
 from drlctl.agents.heuristics.selection import device_to_edge
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 
@@ -54,13 +53,3 @@ class NeurosurgeonExtended(Greedy):
         seen.matrix = np.array(raw.matrix)
         seen.matrix[[ROW[name] for name in IGNORED]] = 0.0
         return super().values(seen)
-
-
-def neurosurgeon(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """Neurosurgeon over all partition points of the full model between device and edge, even those outside the catalogue."""
-    return Neurosurgeon(decisions)
-
-
-def neurosurgeon_extended(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """The extended form over the catalogue, the learned policy's candidates."""
-    return NeurosurgeonExtended(catalogue)

@@ -18,7 +18,6 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
@@ -33,11 +32,6 @@ class QueuePrice(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs for this request and later ones."""
         return self.predictor.cost_with_queues(self.predictor.run(raw))
-
-
-def queue_price(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """The rule with its usual factors."""
-    return QueuePrice(untuned(catalogue))
 
 
 def untuned(cost_model: CostModel) -> CostModel:

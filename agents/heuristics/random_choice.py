@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -24,8 +23,3 @@ class RandomChoice(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] random numbers."""
         return self._rng.random((len(raw), len(self.decisions))).T
-
-
-def random_choice(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """A random policy over the catalogue."""
-    return RandomChoice(catalogue)

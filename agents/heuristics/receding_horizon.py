@@ -9,7 +9,6 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 
@@ -33,7 +32,7 @@ class RecedingHorizon(Rule):
         """[D, N] total costs of the plans."""
         num, num_decisions = len(raw), len(self.decisions)
         total = np.array(self.predictor.run(raw).cost)
-        later = RawState.of_matrix(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
+        later = RawState(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
         later.deadline_s = self.cost_model.deadline_s
         later.uplink_outstanding_bytes += later.uplink_overdue_s * later.uplink_rate_bytes_per_s
         later.uplink_overdue_s = 0.0
@@ -52,8 +51,3 @@ class RecedingHorizon(Rule):
         queues[_QUEUES] = np.maximum(queues[_QUEUES] + self._work_s[:, decided] - gap_s, 0.0)
         queues[_LINKS] = np.maximum(queues[_LINKS] + self._sent_bytes[:, decided] - gap_s * queues[_RATES], 0.0)
         raw.radio_idle_s = gap_s + raw.radio_idle_s * (self._sent_bytes[0, decided] == 0)
-
-
-def receding_horizon(decisions: CostModel, catalogue: CostModel) -> Policy:
-    """Plans over the catalogue, the learned policy's candidates."""
-    return RecedingHorizon(catalogue)

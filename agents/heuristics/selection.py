@@ -50,18 +50,6 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
     return found
 
 
-def full_model(cost_model: CostModel, place: Callable[[int], tuple[int, int]], what: str) -> Decision:
-    """The decision for the full fp32 model with cuts `place(end)`, and the fastest accurate format for a picture.
-
-    Raises InvalidDecision when there is none.
-    """
-    last = len(cost_model.exit_ends) - 1
-    plain = select(cost_model, lambda d, end: is_plain(d) and d.exit == last and d.cuts == place(end), what)[0]
-    formats = cost_model.restrict(accurate_formats(cost_model, plain))
-    seconds = formats.mean("device_s") + formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
-    return formats.decisions[int(seconds.argmin())]
-
-
 def device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
 

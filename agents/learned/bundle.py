@@ -23,9 +23,9 @@ from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
 from drlctl.agents.learned.signature import SIGNATURE_NAME, check_signature, sign
 from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_size
+from drlctl.envs.cost.training_job import JobTraits
+from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
@@ -301,7 +301,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = schema_of(manifest.cost_model)
     if manifest.features != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
-    num_state, job = state_size(manifest.cost_model), manifest.cost_model.job
+    num_state, job = len(state_fields(manifest.cost_model)), manifest.cost_model.job
     if _sizes(manifest.network) != (num_state, len(candidate_fields(manifest.cost_model)), PRIOR_INDEX):
         raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")
     expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None

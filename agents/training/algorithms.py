@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from stable_baselines3 import DQN, PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 
-from drlctl.agents.training.configs import DQNConfig, NetworkConfig, PPOConfig
+from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.scoring import CandidateScorer, CandidateScoringDQNPolicy, CandidateScoringPolicy, ScoringConfig, standardise
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
@@ -53,7 +53,7 @@ class ExploringDQN(DQN):
 
 def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> PPO:
     """An untrained PPO agent, whose deterministic actions have the least prior cost."""
-    scoring = _scoring(config.network, config.kappa, prior_index)
+    scoring = ScoringConfig(network=config.network, kappa=config.kappa, prior_index=prior_index)
     return PPO(
         CandidateScoringPolicy,
         env,
@@ -75,7 +75,8 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> 
 
 def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> ExploringDQN:
     """An untrained DQN agent, whose deterministic actions have the least prior cost."""
-    scoring = _scoring(config.network, config.reward_scale / 2, prior_index)  # half the root of a prior cost of 0.25 is that cost
+    kappa = config.reward_scale / 2  # half the root of a prior cost of 0.25 is that cost
+    scoring = ScoringConfig(network=config.network, kappa=kappa, prior_index=prior_index)
     agent = ExploringDQN(
         CandidateScoringDQNPolicy,
         env,
@@ -97,12 +98,6 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> 
     )
     agent.exploration_sharpness = config.exploration_sharpness / config.reward_scale
     return agent
-
-
-def _scoring(network: NetworkConfig, kappa: float, prior_index: int) -> ScoringConfig:
-    return ScoringConfig(
-        hidden_size=network.hidden_size, value_size=network.value_size, activation=network.activation, kappa=kappa, prior_index=prior_index
-    )
 
 
 def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:

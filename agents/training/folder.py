@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.learned.bundle import Bundle, save_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
@@ -26,6 +26,8 @@ from drlctl.runtime.keys.keyring import own_key
 
 if TYPE_CHECKING:  # reports read the curve without the `train` extra
     from stable_baselines3.common.base_class import BaseAlgorithm
+
+Agent = TypeVar("Agent", bound="BaseAlgorithm")
 
 RUN_NAME, CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME, BUNDLE_NAME = "run.json", "curve.jsonl", "checkpoint.zip", "taus.zip", "bundle"
 
@@ -104,9 +106,18 @@ class RunFolder:
         """Save the best bundle, signed if this user has a key, and return it with its digests filled in."""
         return save_bundle(bundle, self.bundle_path, own_key())
 
-    def load_bundle(self) -> Bundle:
-        """Load the best bundle so far.  Raises InvalidBundle."""
-        return load_bundle(self.bundle_path)
+    def load_checkpoint(self, agent: Agent, name: str) -> Agent:
+        """A saved agent, with the environment and the code of `agent`.  Raises InvalidInput if the file is damaged."""
+        code = {  # a pickle names code by its module, which another version of drlctl may not have
+            "policy_class": agent.policy_class,
+            "policy_kwargs": agent.policy_kwargs,
+            "learning_rate": agent.learning_rate,
+            "lr_schedule": agent.lr_schedule,
+        }
+        try:
+            return type(agent).load(self.path / name, env=agent.get_env(), device="cpu", custom_objects=code)
+        except Exception as exc:  # unpickling can raise anything
+            raise InvalidInput(f"cannot resume from {self.path / name}: {exc}; train again without --resume") from exc
 
     def save_checkpoint(self, agent: BaseAlgorithm, name: str) -> None:
         """Save the agent and its optimiser atomically."""

@@ -25,7 +25,8 @@ from stable_baselines3.common.type_aliases import PyTorchObs, Schedule
 from stable_baselines3.dqn.policies import DQNPolicy, QNetwork
 from torch import Tensor, nn
 
-from drlctl.agents.learned.network import MASKED_LOGIT, Activation, Float32, NetworkShape
+from drlctl.agents.learned.network import MASKED_LOGIT, Float32, NetworkShape
+from drlctl.agents.training.configs import NetworkConfig
 
 ObsTensors = dict[str, Tensor]
 """{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32"""
@@ -38,10 +39,8 @@ LEAST_DEVIATION = 0.05
 class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Hyperparameters of a candidate-scoring policy."""
 
-    hidden_size: int = 32
-    value_size: int = 64
-    activation: Activation = "relu"
-    kappa: float = 8.0
+    network: NetworkConfig
+    kappa: float
     """Initial logit for a prior cost of 1.  The untrained policy explores less when kappa is larger."""
     prior_index: int
     """See NetworkShape."""
@@ -51,8 +50,8 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
         return NetworkShape(
             state_size=cast(tuple[int, ...], space["state"].shape)[0],
             candidate_size=cast(tuple[int, ...], space["candidates"].shape)[1],
-            hidden_size=self.hidden_size,
-            activation=self.activation,
+            hidden_size=self.network.hidden_size,
+            activation=self.network.activation,
             prior_index=self.prior_index,
         )
 
@@ -219,7 +218,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
         space = cast(spaces.Dict, self.observation_space)
         shape = self.scoring.shape(space)
         self.scorer = CandidateScorer(shape, self.scoring.kappa)
-        self.value = StateValue(shape, self.scoring.value_size)
+        self.value = StateValue(shape, self.scoring.network.value_size)
         self.optimizer = self.optimizer_class(self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs)  # type: ignore[call-arg]  # torch types `lr` on the subclasses only
 
     def forward(self, obs: PyTorchObs, deterministic: bool = False) -> tuple[Tensor, Tensor, Tensor]:
@@ -263,7 +262,7 @@ class ScoringQNetwork(QNetwork):
         shape = scoring.shape(observation_space)
         self.q_net = nn.Sequential()  # the plain MLP of the base class is not used
         self.scorer = CandidateScorer(shape, scoring.kappa)
-        self.value = StateValue(shape, scoring.value_size)
+        self.value = StateValue(shape, scoring.network.value_size)
         nn.init.zeros_(self.value.output.weight)
 
     def forward(self, obs: PyTorchObs) -> Tensor:

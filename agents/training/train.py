@@ -31,7 +31,7 @@ from drlctl.agents.wrappers.tau_env import TauEnv, check_groups
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import catalogued, decisions_digest
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_size
+from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import event_driven_features, training_steps
@@ -101,8 +101,8 @@ def train(
     from it.
 
     Raises InvalidConfig when there is a training job and `num_envs` is not a multiple of GROUP_SIZE, InvalidProfile when the profile
-    does not match the scenario, InvalidInput when a run is resumed with other arguments, InvalidBundle when it is for another catalogue
-    or `start` for other features, and OSError when writing fails.
+    does not match the scenario, InvalidInput when a run is resumed with other arguments or from a damaged checkpoint, InvalidBundle when
+    it is for another catalogue or `start` for other features, and OSError when writing fails.
     """
     torch.set_num_threads(1)
     timesteps = timesteps or training_steps(scenario)
@@ -155,7 +155,7 @@ def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: RunFo
     """Train the agent for the callback's phase, from the phase's checkpoint in the folder `resumed` if there is one."""
     phase = eval_callback.phase
     if resumed is not None and resumed.can_resume(phase.checkpoint):
-        agent = type(agent).load(resumed.path / phase.checkpoint, env=agent.get_env(), device="cpu")
+        agent = resumed.load_checkpoint(agent, phase.checkpoint)
         eval_callback.resume(agent.num_timesteps)
     agent.set_logger(logger)
     if agent.num_timesteps < phase.num_steps:
@@ -201,7 +201,7 @@ def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
     """An untrained scorer of the values of tau, which prefers the job's initial one."""
     network = TAU_CONFIG.network
     shape = NetworkShape(
-        state_size=state_size(cost_model),
+        state_size=len(state_fields(cost_model)),
         candidate_size=len(TAU_FIELDS),
         hidden_size=network.hidden_size,
         activation=network.activation,

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.heuristics.selection import is_plain
+from drlctl.agents.heuristics.selection import Static, is_plain
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import batch_sim
+from drlctl.envs.simulation.choose import simulator_class
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
@@ -42,7 +42,7 @@ class HeldOut:
         first_seed: int = FIRST_SEED,
     ) -> None:
         self.scenario, self._profile, self._split = scenario, profile, split
-        self._sim = batch_sim(
+        self._sim = simulator_class(scenario)(
             scenario, profile, num_episodes, split=split, decisions=decisions, expected_error=True, pool_size=num_episodes
         )
         self._encoder = Encoder(self._sim.cost_model)
@@ -82,7 +82,7 @@ class HeldOut:
         """The same episodes with another initial tau of the training job."""
         fit = self.scenario.fit
         scenario = self.scenario.of_fit(msgspec.structs.replace(fit, tau=msgspec.structs.replace(fit.tau, tau=tau)))
-        first_seed, decisions = int(self._seeds[0]), self._sim.decisions
+        first_seed, decisions = int(self._seeds[0]), self.cost_model.decisions
         return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)
 
 
@@ -95,15 +95,6 @@ def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> 
 def split_actions(actions: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
     """Split actions [N] or [N, 2] into decisions [N] and indices of tau [N] or None."""
     return (actions, None) if actions.ndim == 1 else (actions[:, 0], actions[:, 1])
-
-
-def choose_always(action: int) -> Chooser:
-    """A static policy, which takes the same candidate for every request."""
-
-    def choose(features: Features) -> NDArray[Any]:
-        return np.full(len(features.state), action)
-
-    return choose
 
 
 def best_fixed_tau(held_out: HeldOut) -> HeldOut:
@@ -130,8 +121,8 @@ def reference_costs(held_out: HeldOut) -> dict[str, float]:
     last = len(model.exit_ends) - 1
     end = model.exit_ends[last]
     places = {(end, end): "device-only", (0, end): "edge-only", (0, 0): "cloud-only"}
-    for action, decision in enumerate(model.decisions):
+    for decision in model.decisions:
         if is_plain(decision) and decision.exit == last and decision.cuts in places:
-            costs[places[decision.cuts]] = held_out.costs(choose_always(action))
+            costs[places[decision.cuts]] = held_out.costs_of(Static("fixed", decision))
     means = {name: float(each.mean()) for name, each in costs.items()}
     return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _fixed_tau_costs(held_out).items()}).items()))

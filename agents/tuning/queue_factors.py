@@ -20,7 +20,7 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import QueueFactors, Scenario
-from drlctl.envs.simulation.choose import batch_sim
+from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.supported import event_driven_features
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -88,7 +88,7 @@ def mean_costs(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: Sequence[int]
 ) -> FloatArray:
     """Mean cost per request of the rule with each triple of `factors` [C, 3] on the episodes of `seeds`, [C]."""
-    sim = batch_sim(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
+    sim = simulator_class(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
     predictor, each = Predictor(sim.cost_model, np.float32), np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
     raw, cost = sim.reset(np.tile(seeds, len(factors))), np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from docs.generate.markdown import page, table
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS, Field
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
+from drlctl.envs.features.field import Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 from drlctl.envs.features.loading import LOADING_FIELDS
 

@@ -44,26 +44,8 @@ _MAX_PAIRS = 20_000_000
 _NUM_DRAWN_FIRST = 7
 """The factors of the first 7 terms are drawn before the prices, and those of later terms after them.  So a new term changes no other
 random number, and no catalogue of a scenario in which it has no weight."""
-_FRESH_SEED_STEP = 1_000_003
 _UNREACHABLE_COST = 1e9
 _TINY_COST = 1e-9
-
-
-class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
-    """The chosen decisions and their regret."""
-
-    decisions: tuple[Decision, ...]
-    """In the order of the valid decisions."""
-    num_valid: int
-    """Number of valid decisions."""
-    regret_mean: float
-    """(best cost in the catalogue - best cost of all decisions) / best cost of all decisions, mean over newly sampled states."""
-    regret_max: float
-    num_samples: int
-
-    def digest(self) -> str:
-        """SHA-256 of the decisions in their order, which identifies the action space."""
-        return decisions_digest(self.decisions)
 
 
 def decisions_digest(decisions: Sequence[Decision]) -> str:
@@ -71,8 +53,8 @@ def decisions_digest(decisions: Sequence[Decision]) -> str:
     return hashlib.sha256(msgspec.json.encode(tuple(decisions))).hexdigest()
 
 
-def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000, seed: int = 0) -> Catalogue:
-    """Choose at most `limit` of the cost model's decisions.  The same arguments give the same catalogue.
+def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000, seed: int = 0) -> CostModel:
+    """The cost model of at most `limit` of the decisions, in their order.  The same arguments give the same catalogue.
 
     The catalogue always contains those of `always_included`.  Raises InvalidInput if `limit` is smaller than their number.
     """
@@ -80,14 +62,7 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
     if limit < max(1, len(always)) or samples < 1:
         raise InvalidInput(f"a catalogue of this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
     chosen = _cover(_relative_costs(cost_model_all, samples, seed), always, limit)
-    mean, worst = regret(cost_model_all, chosen, samples, seed + _FRESH_SEED_STEP)
-    return Catalogue(
-        decisions=tuple(cost_model_all.decisions[index] for index in chosen),
-        num_valid=cost_model_all.num_decisions,
-        regret_mean=mean,
-        regret_max=worst,
-        num_samples=samples,
-    )
+    return cost_model_all.restrict([cost_model_all.decisions[index] for index in chosen])
 
 
 def catalogued(scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None) -> CostModel:
@@ -115,7 +90,10 @@ def always_included(cost_model: CostModel) -> list[int]:
 
 
 def regret(cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int) -> tuple[float, float]:
-    """Mean and largest relative regret of the decisions `chosen` against all decisions, over `samples` states drawn from `seed`."""
+    """Mean and largest relative regret of the decisions `chosen` against all decisions, over `samples` states drawn from `seed`.
+
+    The relative regret is (best cost of `chosen` - best cost of all) / best cost of all.
+    """
     total, worst, members = 0.0, 0.0, np.array(chosen)
     for costs in _sampled_costs(cost_model, samples, seed):
         best = np.maximum(costs.min(axis=0), _TINY_COST)

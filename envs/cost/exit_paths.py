@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.profiling.profile import CodecProfile, LoadingProfile, Profile, read_bits
+from drlctl.runtime.profiling.profile import CodecProfile, Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -101,7 +101,7 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
     p, q = (min(cut, end) for cut in decision.cuts)
     bounds = (0, p, q, end)
     seconds = [variant.compute_s(tier, bounds[i], bounds[i + 1]) for i, tier in enumerate(TIERS)]
-    for head in _heads(profile, decision, exit):
+    for head in range(exit + 1) if decision.early_exit else [exit]:
         tier = _tier_of_head(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
     for tier, codec_s in enumerate(codec_seconds(profile, decision, exit, split)):
@@ -119,11 +119,6 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
         variant.leakage[p] if p < end else 0.0,
         float(sum(profile.memory_bytes.get(tier, 0) for tier, uses in zip(TIERS, used, strict=True) if uses)),
     )
-
-
-def _heads(profile: Profile, decision: Decision, exit: int) -> list[int]:
-    """Exits whose heads run before a request leaves at `exit`, that one included."""
-    return list(range(exit + 1)) if decision.early_exit else [exit]
 
 
 def _tier_of_head(bounds: tuple[int, int, int, int], end: int) -> int:
@@ -155,11 +150,3 @@ def _error(profile: Profile, decision: Decision, exit: int, split: str, leaves: 
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
     right = right_answers(profile, decision, exit, split)
     return 1.0 - float(right[leaves].mean() if leaves is not None else right.mean())
-
-
-def decision_load_s(loading: LoadingProfile, decision: Decision, end: int) -> tuple[float, float, float]:
-    """Seconds that device, edge and cloud each need to load their stages as one segment, with the weights."""
-    p, q = decision.cuts
-    info, bounds = loading.variants[decision.variant], ((0, p), (p, q), (q, end))
-    device_s, edge_s, cloud_s = (info.weights_s + info.load_s(start, stop) if start < stop else 0.0 for start, stop in bounds)
-    return device_s, edge_s, cloud_s

@@ -14,6 +14,7 @@ The exit's head runs with the last stage.  A decision with early exit has severa
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -22,9 +23,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import FACTS, decision_load_s, decoding_tier, exit_paths_of
-from drlctl.envs.cost.job_traits import JobTraits
-from drlctl.envs.cost.training_job import training_job
+from drlctl.envs.cost.exit_paths import FACTS, decoding_tier, exit_paths_of
+from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, QueueFactors, Scenario, Techniques
 from drlctl.runtime.artifacts.manifest import similarity_of
@@ -374,7 +374,7 @@ def build_cost_model(
         similarity=_similarity(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
         link_ranges=(_link_range(topology.uplink, profile.uplink, "uplink"), _link_range(topology.wan, profile.wan, "wan")),
-        load_s=_load_s(profile, chosen) if any(map(topology.loads_late, TIERS)) else (),
+        load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
     )
 
@@ -402,9 +402,12 @@ def _files(profile: Profile, split: str) -> FileInputs | None:
     return FileInputs(mean_bytes=profile.files.mean_bytes(split), decode_s_per_byte=(device_s, edge_s, cloud_s))
 
 
-def _load_s(profile: Profile, decisions: Sequence[Decision]) -> tuple[tuple[float, float, float], ...]:
-    loading = profile.needed_loading()
-    return tuple(decision_load_s(loading, decision, profile.end(decision)) for decision in decisions)
+def _load_s(profile: Profile, decision: Decision) -> tuple[float, float, float]:
+    """Seconds that device, edge and cloud each need to load their stages as one segment, with the weights."""
+    info = profile.needed_loading().variants[decision.variant]
+    bounds = itertools.pairwise((0, *decision.cuts, profile.end(decision)))
+    device_s, edge_s, cloud_s = (info.weights_s + info.load_s(start, stop) if start < stop else 0.0 for start, stop in bounds)
+    return device_s, edge_s, cloud_s
 
 
 def _overheads(profile: Profile, scenario: Scenario) -> Overheads:

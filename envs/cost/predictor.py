@@ -53,9 +53,6 @@ CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 """The variables in which the expected quantities are linear: latency up to the deadline, sending time on the uplink, 1, predicted miss,
 the difference between the error probability for this input and the average, and the joules of the radio's promotion and tail."""
 
-_BLOCK = 1 << 16
-"""Approximate number of (state, decision) pairs that `predict` computes at once, to stay in the processor's cache."""
-
 
 class ExpectedQuantities(NamedTuple):
     """Expected values of the quantities in envs/objective.py, for each exit path."""
@@ -239,14 +236,10 @@ class Predictor:
 
     def predict(self, raw: RawState) -> Prediction:
         """Predict every decision in N states, in new arrays [N, D]."""
-        num, num_decisions = len(raw), self.cost_model.num_decisions
-        step = max(1, _BLOCK // num_decisions)
-        names = [name for name in Prediction.__struct_fields__ if name != "allowed"]
-        fields: dict[str, Any] = {name: np.empty((num, num_decisions), self._dtype) for name in names}
-        for start in range(0, num, step):
-            block = raw.part(slice(start, start + step))
-            for name, values in self._components(self.run_exit_paths(block)).items():
-                fields[name][start : start + step] = (values if self._mixture is None else self._mixture @ values).T
+        fields: dict[str, Any] = {}
+        for name, values in self._components(self.run_exit_paths(raw)).items():
+            means = values if self._mixture is None else self._mixture @ values
+            fields[name] = np.array(means.T, self._dtype, order="C")
         return Prediction(allowed=self.allowed(raw), **fields)
 
     def predict_one(self, observation: Observation) -> Prediction:

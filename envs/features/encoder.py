@@ -27,11 +27,6 @@ from drlctl.runtime.messages import Observation
 if TYPE_CHECKING:
     from gymnasium import spaces
 
-__all__ = [
-    "CANDIDATE_FIELDS", "PRIOR_INDEX", "SCHEMA", "STATE_FIELDS",
-    "Encoder", "Features", "Field", "RawState", "candidate_fields", "field_table", "schema_of", "state_size",
-]  # fmt: skip
-
 Float32Array = npt.NDArray[np.float32]
 
 SLACK_ZOOM = 4.0
@@ -106,9 +101,9 @@ def schema_of(cost_model: CostModel) -> str:
     return "+".join([SCHEMA, *(name for name, used in groups.items() if used)])
 
 
-def state_size(cost_model: CostModel) -> int:
-    """S, the number of state features."""
-    return len(STATE_FIELDS) + (len(JOB_FIELDS) if cost_model.job is not None else 0)
+def state_fields(cost_model: CostModel) -> tuple[Field, ...]:
+    """The fields of the state: STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
+    return STATE_FIELDS if cost_model.job is None else (*STATE_FIELDS, *JOB_FIELDS)
 
 
 def candidate_fields(cost_model: CostModel) -> tuple[Field, ...]:
@@ -227,18 +222,21 @@ class Encoder:
         """The Gymnasium space of one observation's features."""
         from gymnasium import spaces  # imported here because nodes and the daemon use this module without gymnasium
 
-        num, fields = self.cost_model.num_decisions, STATE_FIELDS if self._job is None else (*STATE_FIELDS, *JOB_FIELDS)
-        low, high = (np.array([getattr(field, side) for field in fields], np.float32) for side in ("low", "high"))
-        each = candidate_fields(self.cost_model)
-        each_low, each_high = (np.array([getattr(field, side) for field in each], np.float32) for side in ("low", "high"))
-        return spaces.Dict(
-            {
-                "state": spaces.Box(low, high, dtype=np.float32),
-                "candidates": spaces.Box(np.tile(each_low, (num, 1)), np.tile(each_high, (num, 1)), dtype=np.float32),
-                "mask": spaces.MultiBinary(num),
-                **(self._job.spaces if self._job is not None else {}),
-            }
-        )
+        def box(fields: tuple[Field, ...], *num_rows: int) -> spaces.Box:
+            low = np.array([field.low for field in fields], np.float32)
+            high = np.array([field.high for field in fields], np.float32)
+            return spaces.Box(np.tile(low, (*num_rows, 1)), np.tile(high, (*num_rows, 1)), dtype=np.float32)
+
+        model = self.cost_model
+        parts: dict[str, spaces.Space[Any]] = {
+            "state": box(state_fields(model)),
+            "candidates": box(candidate_fields(model), model.num_decisions),
+            "mask": spaces.MultiBinary(model.num_decisions),
+        }
+        if model.job is not None:
+            parts["taus"] = box(TAU_FIELDS, len(model.job.taus))
+            parts["tau_mask"] = spaces.MultiBinary(len(model.job.taus))
+        return spaces.Dict(parts)
 
     def encode(self, raw: RawState) -> Features:
         """Features of N observations."""
@@ -298,34 +296,3 @@ class Encoder:
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
         np.maximum(slack, limits.least_slack, out=slack)
         np.minimum(times, limits.times, out=times)
-
-
-def field_table(fields: tuple[Field, ...]) -> str:
-    """The fields as a Markdown table like those of Gymnasium's environment pages."""
-    rows = [("Num", "Feature", "Meaning", "Unit", "Min", "Max")]
-    rows += [(str(i), f.name, f.meaning, f.unit, f"{f.low:g}", f"{f.high:g}") for i, f in enumerate(fields)]
-    widths = [max(len(row[column]) for row in rows) for column in range(6)]
-    lines = ["| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |" for row in rows]
-    lines.insert(1, "|" + "|".join("-" * (width + 2) for width in widths) + "|")
-    return "\n".join(lines)
-
-
-__doc__ = f"""{__doc__}
-State features:
-
-{field_table(STATE_FIELDS)}
-
-Candidate features:
-
-{field_table(CANDIDATE_FIELDS)}
-
-A further candidate feature if nodes load models on demand (envs/features/loading.py):
-
-{field_table(LOADING_FIELDS)}
-
-Further state features, and the features of each tau, if a training job runs beside the requests (envs/features/job.py):
-
-{field_table(JOB_FIELDS)}
-
-{field_table(TAU_FIELDS)}
-"""

@@ -9,17 +9,14 @@ prefers the tau of the first round.  T is the workload's deadline.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.job_traits import JobTraits
+from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.observation_batch import JOB_ROW, RawState
-
-if TYPE_CHECKING:
-    from gymnasium import spaces
 
 Array = npt.NDArray[np.floating[Any]]
 
@@ -58,18 +55,6 @@ class JobEncoder:
         taus = np.array(traits.taus, np.float64)
         self._log_taus, self._compute_s = np.log(taus), taus * traits.step_s
         self._prior_cost = PRIOR_COST * np.abs(np.log(taus / traits.tau))
-
-    @property
-    def spaces(self) -> dict[str, spaces.Space[Any]]:
-        """The spaces of `taus` and `tau_mask` for one observation."""
-        from gymnasium import spaces  # imported here for the same reason as in envs/features/encoder.py
-
-        low, high = (np.array([getattr(field, side) for field in TAU_FIELDS], np.float32) for side in ("low", "high"))
-        num = len(self._traits.taus)
-        return {
-            "taus": spaces.Box(np.tile(low, (num, 1)), np.tile(high, (num, 1)), dtype=np.float32),
-            "tau_mask": spaces.MultiBinary(num),
-        }
 
     def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
         """(further state features [N, J], taus [N, T, G], tau mask [N, T]).  States without a job count as before its first round."""

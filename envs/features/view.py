@@ -20,9 +20,8 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import STATE_FIELDS, Encoder, Features, candidate_fields
+from drlctl.envs.features.encoder import Encoder, Features, candidate_fields, state_fields
 from drlctl.envs.features.field import BOUND
-from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, unknown_name
 
@@ -58,7 +57,7 @@ class FlatFeatures:
 
     def __init__(self, cost_model: CostModel, names: Sequence[str] = ()) -> None:
         """`names`: the features to use, by default all.  Raises InvalidInput for a name that does not exist."""
-        of_state = [field.name for field in (STATE_FIELDS if cost_model.job is None else (*STATE_FIELDS, *JOB_FIELDS))]
+        of_state = [field.name for field in state_fields(cost_model)]
         of_candidate = [field.name for field in candidate_fields(cost_model)]
         for name in names:
             if name not in (*of_state, *of_candidate):

@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from types import TracebackType
 from typing import NamedTuple
 
 import msgspec
@@ -22,7 +21,7 @@ from drlctl.envs.inputs import perturbed_picture
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport, Step
-from drlctl.envs.workload import BACKGROUND_ID, BackgroundConfig, background_decision, draw_background, draw_requests
+from drlctl.envs.workload import BackgroundConfig, background_decision, background_work, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import CLASS
@@ -34,14 +33,11 @@ from drlctl.runtime.messages import (
     Decided,
     Decision,
     EpisodeStarted,
-    Failure,
     Observation,
     Outcome,
-    Result,
     StartEpisode,
     Submit,
     TauSpec,
-    Work,
     request_id_of,
 )
 from drlctl.runtime.models.build import ensure_models
@@ -64,7 +60,6 @@ DRAIN_S = 60.0
 """Longest wait for real links to carry the messages of the last episode."""
 MAX_STARTS = 3
 """Largest number of attempts to start an episode in which this process decides."""
-BACKGROUND_BUDGET_S = 10.0
 PERTURBED_CODEC = "jpeg90"
 """Encodes perturbed pictures that came as files."""
 SPIN_S = 1e-3
@@ -83,7 +78,6 @@ class Episode:
         self.zero_s = 0.0
         self.next_request = self.next_background = 0
         self.num_ended = 0
-        self.background_done = self.background_failed = 0
 
     @property
     def over(self) -> bool:
@@ -108,10 +102,6 @@ class Episode:
     def index_of(self, wire_id: int) -> int | None:
         """The index of a request from its id on the wire; None if it is of another episode."""
         return wire_id & ((1 << REQUEST_ID_BITS) - 1) if wire_id >> REQUEST_ID_BITS == self.number else None
-
-    def is_background(self, wire_id: int) -> bool:
-        """Whether this is a background request of the episode."""
-        return self.index_of(wire_id ^ BACKGROUND_ID) is not None
 
     def next_at_s(self) -> float:
         """Time of the next message on the caller's clock, or infinity."""
@@ -294,7 +284,7 @@ class LiveSystem:
     def __enter__(self) -> LiveSystem:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.close()
 
     # ------------------------------------------------------------ the thread
@@ -361,14 +351,7 @@ class LiveSystem:
         while episode.next_background < len(episode.background_s) and episode.background_s[episode.next_background] <= now_s:
             index = episode.next_background
             episode.next_background += 1
-            work = Work(
-                request_id=BACKGROUND_ID | episode.wire_id(index),
-                decision=self._background,
-                stage=0,
-                budget_s=BACKGROUND_BUDGET_S,
-                tenant=self.scenario.background.tenant,
-                fresh=True,  # these pictures stand for other users' inputs, so the cache must not answer them
-            )
+            work = background_work(self.scenario.background, self._background, episode.wire_id(index))
             self._send(self._edge, to_frames(work, self._examples.inputs(index % len(self._examples.labels))))
 
     def _send(self, dealer: Dealer | None, frames: list[Frame]) -> None:
@@ -391,11 +374,8 @@ class LiveSystem:
                 with self._changed:
                     self._started_seed = message.seed
                     self._changed.notify_all()
-        while self._edge is not None and (frames := self._edge.recv()) is not None:
-            message, _ = from_frames(frames)
-            if self._episode is not None and isinstance(message, Result | Failure) and self._episode.is_background(message.request_id):
-                self._episode.background_done += isinstance(message, Result)
-                self._episode.background_failed += isinstance(message, Failure)
+        while self._edge is not None and self._edge.recv() is not None:
+            pass  # nothing needs the answers to the background load
 
     def _add_observation(self, message: Observation) -> None:
         index = self._episode.index_of(request_id_of(message.request_id)) if self._episode is not None else None

@@ -1,6 +1,9 @@
 """The rounds of a simulated training job: tau, compute time and loss.
 
 The times of the rounds are in `vectorised/job.py` and `event_driven/job.py`.
+
+As in live jobs, adaptive tau has a cost: clients compute one more gradient per round, and send the gradient of their first step with the
+update.  Its estimates come from the convergence model.
 """
 
 from __future__ import annotations
@@ -8,10 +11,13 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.simulation.tau_rule import OVER, TauRule
 from drlctl.envs.system import JobReport
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.training.profile.convergence import ConvergenceState
+from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
+
+OVER = 0
+"""Value in place of a tau if the budget is spent."""
 
 
 class JobRounds:
@@ -24,10 +30,18 @@ class JobRounds:
     def restart(self, tau: TauSpec | None) -> None:
         """Start the job anew in all environments.  `tau`: the rule that sets tau; None: decisions set it."""
         job, num_envs = self.job, self.num_envs
-        self._rule = TauRule(job, tau, num_envs)
-        self.up_bytes = self._rule.up_bytes
+        self._may_decide = tau is None or tau.rule == "decided"
+        self._tau = np.full(num_envs, job.tau if tau is None else tau.tau)
+        self._adaptive: AdaptiveTau | None = None
+        self._more_steps = 0
+        self.up_bytes = job.up_bytes
         """Size of an update."""
-        self._tau = np.full(num_envs, self._rule.first_tau)
+        if tau is not None and tau.rule == "adaptive":
+            self._adaptive = AdaptiveTau(learning_rate=job.learning_rate, budget=tau.budget_s, phi=tau.phi, max_tau=tau.max_tau)
+            self._states = [self._adaptive.start()] * num_envs
+            self._tau[:] = self._states[0].tau
+            self._more_steps = MORE_GRADIENTS
+            self.up_bytes += MORE_BYTES
         self.tau_now = self._tau.copy()
         """Local steps of the present round."""
         self.num_rounds, self.num_steps = np.zeros((2, num_envs), dtype=np.int64)
@@ -42,12 +56,12 @@ class JobRounds:
 
     def set_tau(self, taus: np.ndarray, which: np.ndarray) -> None:
         """Use `taus` from the next round on in the environments `which`.  This has no effect if another rule sets tau."""
-        if self._rule.may_decide:
+        if self._may_decide:
             np.copyto(self._tau, taus, where=which)
 
     def work_s(self, envs: np.ndarray) -> np.ndarray:
         """[n] compute seconds of the present round on the device; 0 if the budget is spent."""
-        steps = self.tau_now[envs] + self._rule.more_steps
+        steps = self.tau_now[envs] + self._more_steps
         work_s: np.ndarray = np.where(self._tau[envs] == OVER, 0.0, steps * self.job.step_s)
         return work_s
 
@@ -67,18 +81,23 @@ class JobRounds:
         self.loss[kept] = loss[finite]
         self.num_rounds[envs] += 1
         self.num_steps[envs] += self.tau_now[envs]
-        if self._rule.adapts:
-            self._adapt(envs, before, at_s - self.began_s[envs])
+        if self._adaptive is not None:
+            self._adapt(self._adaptive, envs, before, at_s - self.began_s[envs])
         self.tau_now[envs] = np.maximum(self._tau[envs], 1)
         self.began_s[envs] = at_s
         return drift
 
-    def _adapt(self, envs: np.ndarray, before: ConvergenceState, lasted_s: np.ndarray) -> None:
-        """Set the next taus from the rounds that began at `before`."""
+    def _adapt(self, rule: AdaptiveTau, envs: np.ndarray, before: ConvergenceState, lasted_s: np.ndarray) -> None:
+        """Set the next taus from the rounds that began at `before` and took `lasted_s`."""
+        job = self.job
         for column, env in enumerate(envs.tolist()):
-            tau = self._rule.after_round(env, before.column(column), int(self.tau_now[env]), float(lasted_s[column]))
-            if tau is not None:
-                self._tau[env] = tau
+            tau = int(self.tau_now[env])
+            spent_s = float(lasted_s[column])
+            surface = job.convergence.surface(before.column(column), tau, job.learning_rate)
+            aggregation_s = max(spent_s - tau * job.step_s, 1e-3)
+            report = RoundReport(step_cost=job.step_s, aggregation_cost=aggregation_s, spent=spent_s, surface=surface)
+            state = self._states[env] = rule.next(self._states[env], report)
+            self._tau[env] = OVER if state.finished else state.tau
 
     def take_loss_drop(self) -> np.ndarray:
         """Decrease of the loss since the last call or the start; negative if it rose."""

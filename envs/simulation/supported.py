@@ -21,13 +21,19 @@ from drlctl.runtime.transport.codecs import is_lossless
 
 def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
-    tiers = (text for tier in TIERS for text in _of_tier(scenario, tier))
-    return (*tiers, *_devices(scenario), *_peer_offloading(scenario), *_fetching(scenario))
+    features = [text for tier in TIERS for text in _of_tier(scenario, tier)]
+    if scenario.topology.num_devices > 1:
+        features.append("num_devices (other devices' requests)")
+    if _hands_over(scenario):
+        features.append("edge.handover (requests that another edge computes)")
+    if scenario.topology.distribute:
+        features.append("distribute (nodes that download models)")
+    return tuple(features)
 
 
 def is_vectorised(scenario: Scenario) -> bool:
     """Whether the vectorised simulator models all that the event-driven one does."""
-    return not event_driven_features(scenario) and not any(_not_vectorised(scenario))
+    return not event_driven_features(scenario) and not scenario.techniques.early_exit
 
 
 def training_steps(scenario: Scenario) -> int:
@@ -37,12 +43,25 @@ def training_steps(scenario: Scenario) -> int:
 
 def not_modelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
-    return tuple(_not_modelled_at_all(scenario))
+    features = []
+    if scenario.topology.distribute:
+        features.append("distribute (models that nodes keep from earlier episodes; each simulated episode begins without any)")
+    if _hands_over(scenario) and not scenario.topology.neighbour.emulated:
+        features.append("neighbour (time on the real link between edges, which profiles do not have)")
+    inputs = scenario.workload.inputs
+    if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
+        features.append("workload.inputs.perturbation (its effect on answers)")
+    if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
+        features.append("techniques.codecs (the combined error of a lossy codec on two links, and its effect on early exits)")
+    return tuple(features)
 
 
 def not_trained_on(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that the simulator for training does not model."""
-    return (*not_modelled(scenario), *(() if event_driven_features(scenario) else _not_vectorised(scenario)))
+    if event_driven_features(scenario) or not scenario.techniques.early_exit:
+        return not_modelled(scenario)
+    early_exit = "techniques.early_exit (simulated devices have each request's exit in advance, so their backlogs are exact)"
+    return (*not_modelled(scenario), early_exit)
 
 
 def training_notice(scenario: Scenario) -> list[str]:
@@ -90,33 +109,5 @@ def _most_waiting(scenario: Scenario, tier: Tier) -> int:
     return TierConfig().max_waiting if tier == "edge" and has_background else min(scenario.topology.max_in_flight, TierConfig().max_waiting)
 
 
-def _devices(scenario: Scenario) -> Iterator[str]:
-    if scenario.topology.num_devices > 1:
-        yield "num_devices (other devices' requests)"
-
-
-def _peer_offloading(scenario: Scenario) -> Iterator[str]:
-    if scenario.topology.num_edges > 1 and scenario.topology.edge.handover is not None:
-        yield "edge.handover (requests that another edge computes)"
-
-
-def _fetching(scenario: Scenario) -> Iterator[str]:
-    if scenario.topology.distribute:
-        yield "distribute (nodes that download models)"
-
-
-def _not_modelled_at_all(scenario: Scenario) -> Iterator[str]:
-    if scenario.topology.distribute:
-        yield "distribute (models that nodes keep from earlier episodes; each simulated episode begins without any)"
-    if any(_peer_offloading(scenario)) and not scenario.topology.neighbour.emulated:
-        yield "neighbour (time on the real link between edges, which profiles do not have)"
-    inputs = scenario.workload.inputs
-    if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
-        yield "workload.inputs.perturbation (its effect on answers)"
-    if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
-        yield "techniques.codecs (the combined error of a lossy codec on two links, and its effect on early exits)"
-
-
-def _not_vectorised(scenario: Scenario) -> Iterator[str]:
-    if scenario.techniques.early_exit:
-        yield "techniques.early_exit (simulated devices have each request's exit in advance, so their backlogs are exact)"
+def _hands_over(scenario: Scenario) -> bool:
+    return scenario.topology.num_edges > 1 and scenario.topology.edge.handover is not None

@@ -11,7 +11,8 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy
-from drlctl.envs.system import JobReport, PopulatedSystem, SharedSystem, Step, System, TrainingSystem
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.system import JobReport, SharedSystem, Step, System, TrainingSystem
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
@@ -149,8 +150,10 @@ def _reset(system: System, policy: Policy | RemotePolicy, seed: int, fallback: P
         step = hosted.reset(seed, controller=policy.endpoint, **rule)
         return step if step.outcomes else hosted.wait()  # later, an empty step ends the episode
     policy.reset(seed)
-    if isinstance(system, PopulatedSystem):
-        system.decide_for_others(policy)
+    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
+        for_others = copy.deepcopy(policy)
+        for_others.reset(seed=0)
+        system.decide_for_others(for_others.decide)
     if fallback is not None:
         fallback.reset(seed)
     if tau is None:

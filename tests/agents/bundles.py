@@ -22,7 +22,7 @@ def cost_models() -> tuple[CostModel, CostModel]:
     """The cost models of all valid decisions and of the catalogue."""
     scenario = make_scenario()
     everything = build_cost_model(make_profile(scenario), scenario)
-    return everything, everything.restrict(build_catalogue(everything, samples=2000).decisions)
+    return everything, build_catalogue(everything, samples=2000)
 
 
 def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:

@@ -11,7 +11,6 @@ import pytest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.make import shipped_profile
-from drlctl.envs.objective import cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -23,6 +22,7 @@ from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.busy import busy_scenario
+from tests.envs.observations import cost
 
 pytestmark = pytest.mark.timed
 

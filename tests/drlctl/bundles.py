@@ -12,7 +12,7 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_size
+from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from tests.envs.profiles import make_profile, make_scenario
 
@@ -35,7 +35,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     """A bundle with random weights of size `scale`.  `save_bundle` fills in its digests."""
     cost_model = cost_model or make_cost_model()
     shape = NetworkShape(
-        state_size=state_size(cost_model),
+        state_size=len(state_fields(cost_model)),
         candidate_size=len(candidate_fields(cost_model)),
         hidden_size=HIDDEN_SIZE,
         prior_index=PRIOR_INDEX,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from typing import get_args
 
 import numpy as np
 import pytest
@@ -12,7 +13,6 @@ from hypothesis import strategies as st
 from drlctl.envs.inputs import (
     BRIGHTNESS_LEVELS,
     NOISE_LEVELS,
-    PERTURBATIONS,
     SHIFT_PIXELS,
     InputsConfig,
     PerturbationName,
@@ -38,7 +38,7 @@ def test_the_default_draws_what_it_always_drew(seed: int, digest: str) -> None:
 @given(
     st.sampled_from([None, 0.0, 0.8, 3.0]),
     st.sampled_from([1.0, 2.5]),
-    st.sampled_from(sorted(PERTURBATIONS)),
+    st.sampled_from(get_args(PerturbationName)),
     st.integers(0, 2**40),
     st.integers(1, 50),
 )
@@ -88,7 +88,7 @@ def test_the_share_of_perturbed_requests_is_as_said() -> None:
     assert not draw_perturbed(InputsConfig(), 1, 100).any()
 
 
-@pytest.mark.parametrize("name", sorted(PERTURBATIONS))
+@pytest.mark.parametrize("name", get_args(PerturbationName))
 def test_a_perturbation_keeps_the_kind_of_picture(name: PerturbationName) -> None:
     """A perturbation is reproducible, keeps shape and dtype, and does not change its input."""
     before = PICTURE.copy()

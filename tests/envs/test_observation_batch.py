@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 import numpy as np
-import pytest
 
 from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
 from drlctl.runtime.messages import Trends
@@ -77,13 +76,3 @@ def test_rows_are_views_that_can_be_assigned() -> None:
     np.testing.assert_array_equal(raw.edge_reachable, 1.0)
     np.testing.assert_array_equal(raw.cloud_reachable, 1.0)
     assert raw.matrix.sum() == 9.0 + 6.0
-
-
-def test_the_constructor_takes_every_field_once() -> None:
-    """The constructor repeats scalars, and refuses missing and unknown fields."""
-    fields = dict.fromkeys(RAW_FIELDS, 1.0) | {"deadline_s": np.array([0.1, 0.2])}
-    raw = RawState(**fields)
-    assert raw.matrix.shape == (len(RAW_FIELDS), 2)
-    np.testing.assert_array_equal(raw.deadline_s, [0.1, 0.2])
-    with pytest.raises(TypeError, match="missing \\['deadline_s'\\], unknown \\['deadline'\\]"):
-        RawState(**dict.fromkeys([name for name in RAW_FIELDS if name != "deadline_s"] + ["deadline"], 1.0))

@@ -21,7 +21,7 @@ import drlctl.envs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.make import catalogued, make_sim, resolve
-from drlctl.envs.objective import TERMS, cost
+from drlctl.envs.objective import TERMS
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.register import LIVE_ID, SIM_ID, register_envs
 from drlctl.envs.scenario import load_scenario
@@ -32,6 +32,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidProfile, SystemFailure
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from tests.envs.busy import busy_scenario
+from tests.envs.observations import cost
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 

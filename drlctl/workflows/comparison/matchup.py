@@ -125,7 +125,7 @@ def make_policies(
 def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
     """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's catalogue."""
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
-    return all_decisions.restrict(trained.pop() if len(trained) == 1 else build_catalogue(all_decisions).decisions)
+    return all_decisions.restrict(trained.pop()) if len(trained) == 1 else build_catalogue(all_decisions)
 
 
 def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel) -> RecordSources:

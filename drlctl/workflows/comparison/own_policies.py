@@ -87,7 +87,7 @@ def served_policy(name: str) -> Callable[[CostModel], Policy]:
 
     def make(decisions: CostModel) -> Policy:
         is_catalogue = decisions.num_decisions <= MAX_DECISIONS
-        catalogue = decisions if is_catalogue else decisions.restrict(build_catalogue(decisions).decisions)
+        catalogue = decisions if is_catalogue else build_catalogue(decisions)
         return ServedPolicy(name, _make(name, factory, decisions, catalogue), decisions)
 
     return make

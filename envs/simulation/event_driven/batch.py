@@ -18,7 +18,6 @@ from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, Episode
 from drlctl.envs.simulation.vectorised.episode_batch import Ended
 from drlctl.envs.simulation.vectorised.setup import Answers
 from drlctl.envs.simulation.vectorised.simulator import SimStep
-from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -27,8 +26,8 @@ from drlctl.runtime.profiling.profile import Profile
 class EventSim:
     """N simulated environments.  Arguments, methods and errors are those of VectorSim, with these differences:
 
-    Every episode has its own seed.  Requests come in the order in which the devices need decisions, which can differ from that of their
-    arrival.  `pending_cost` is the sum of the predictions.
+    Every episode has its own seed, so `pool_size` has no effect.  Requests come in the order in which the devices need decisions, which can
+    differ from that of their arrival.  `pending_cost` is the sum of the predictions.
     """
 
     def __init__(
@@ -40,26 +39,18 @@ class EventSim:
         split: str = "validation",
         decisions: Sequence[Decision] | None = None,
         expected_error: bool = False,
-        examples: Examples | None = None,
+        pool_size: int = 0,
         own_price: OwnPrice | None = None,
     ) -> None:
         self.cost_model = catalogued(scenario, profile, split, decisions)
+        self.decisions = self.cost_model.decisions
+        self.num_requests = scenario.workload.num_requests
         self.num_envs, self._expected_error = num_envs, expected_error
-        self._constants = SimulationConstants(scenario, profile, split, examples)
+        self._constants = SimulationConstants(scenario, profile, split)
         self._answers = Answers(self.cost_model, profile, split, expected_error)
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
-
-    @property
-    def decisions(self) -> tuple[Decision, ...]:
-        """The decision of each action."""
-        return self.cost_model.decisions
-
-    @property
-    def num_requests(self) -> int:
-        """Number of steps in an episode."""
-        return self._constants.scenario.workload.num_requests
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
         """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.  `tau` as for VectorSim."""
@@ -75,7 +66,7 @@ class EventSim:
         chosen = np.asarray(actions, dtype=np.int64)
         predicted = self._predictor.run(self._raw).cost[chosen, self._envs].tolist()
         for env, (request, action) in enumerate(zip(self._requests, chosen.tolist(), strict=True)):
-            if not (request.refused or request.skipped):
+            if request.needs_decision:
                 request_id = request.observation.request_id
                 self._actions[env][request_id], self._pending[env][request_id] = action, predicted[env]
                 decision, tau = self.decisions[action], taus[env]

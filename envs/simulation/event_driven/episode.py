@@ -20,8 +20,8 @@ from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import simulated_nodes
-from drlctl.envs.workload import BACKGROUND_ID, draw_background
-from drlctl.runtime.messages import Decision, Observation, Outcome, Submit, TauSpec, Work
+from drlctl.envs.workload import background_work, draw_background
+from drlctl.runtime.messages import Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.protocol.events import Send
@@ -29,19 +29,16 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.links import EmulatedLink
 
-BACKGROUND_BUDGET_S = 10.0
 BACKGROUND_PEER = b"background"
 _PHASE_SALT = 13
 
 
 class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request that has arrived at the device.  It needs a decision unless it is refused or skipped."""
+    """A request that has arrived at the device."""
 
     observation: Observation
-    refused: bool = False
-    """Whether the device refused it."""
-    skipped: bool = False
-    """Whether the device's filter answered it."""
+    needs_decision: bool = True
+    """False if the device refused it, or its filter answered it."""
 
 
 class Episode:
@@ -137,14 +134,7 @@ class Episode:
 
     def _send_background(self, index: int) -> None:
         constants, decision = self._constants, self._constants.background
-        work = Work(
-            request_id=BACKGROUND_ID | index,
-            decision=decision,
-            stage=0,
-            budget_s=BACKGROUND_BUDGET_S,
-            tenant=constants.scenario.background.tenant,
-            fresh=True,
-        )
+        work = background_work(constants.scenario.background, decision, index)
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
         self.nodes["edge"].receive("down", BACKGROUND_PEER, work, constants.background_payload(simulated_input))
 
@@ -170,7 +160,7 @@ class Episode:
     def _undecided(self, outcome: Outcome) -> None:
         """Process the outcome of a request that the device answered, refused or dropped without a decision."""
         observation = self._observe(outcome.request_id)
-        self._arrived.append(ArrivedRequest(observation=observation, refused=outcome.status != "ok", skipped=outcome.status == "ok"))
+        self._arrived.append(ArrivedRequest(observation=observation, needs_decision=False))
         self._clock.at(self._clock.now_s + self._constants.profile.overheads.base_s, self._finish, self._with_overhead(outcome))
 
     def _with_overhead(self, outcome: Outcome) -> Outcome:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 
 import numpy as np
+from msgspec.structs import asdict
 
 from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, Manifest, PictureInput, SegmentFile, StoredFile, VariantInfo
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
@@ -37,12 +38,7 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
 def tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None = None) -> dict[Tier, TierManifest]:
     """The manifest of each tier.  `input_spec`: shape and dtype of the pictures, if the simulation has them."""
     plain = {tier: _manifest(profile, split, tier, input_spec) for tier in TIERS}
-    return {tier: _with_others(manifest, plain, profile) for tier, manifest in plain.items()}
-
-
-def _with_others(manifest: Manifest, plain: dict[Tier, Manifest], profile: Profile) -> TierManifest:
-    own = {name: getattr(manifest, name) for name in manifest.__struct_fields__}
-    return TierManifest(**own, of_tier=plain, profiled=profile.variants)
+    return {tier: TierManifest(**asdict(manifest), of_tier=plain, profiled=profile.variants) for tier, manifest in plain.items()}
 
 
 def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.constants import SimulationConstants
+from drlctl.envs.simulation.event_driven.constants import Decide, SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import Episode
-from drlctl.envs.system import Decider, JobReport, Step
+from drlctl.envs.system import JobReport, Step
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
@@ -39,20 +38,19 @@ class EventSystem:
         self._episode = Episode(self._constants, seed, tau)
         return self._next_step(self._episode)
 
-    def decide_for_others(self, policy: Decider) -> None:
-        """See PopulatedSystem.  By default, and if the policy raises an error, the decision with the least predicted cost is used."""
-        if self.scenario.topology.num_devices == 1:
-            return
-        decider, least_cost = copy.deepcopy(policy), self._least_cost
-        decider.reset(seed=0)
+    def decide_for_others(self, decide: Decide) -> None:
+        """Decide the requests of the further devices with this function, from the next episode on.
 
-        def decide(observation: Observation) -> Decision:
+        By default, and if it raises DrlctlError, the decision with the least predicted cost is used.
+        """
+
+        def decide_or_fall_back(observation: Observation) -> Decision:
             try:
-                return self._valid(decider.decide(observation))
+                return self._valid(decide(observation))
             except DrlctlError:
-                return least_cost(observation)
+                return self._least_cost(observation)
 
-        self._constants.decide_for_others = decide
+        self._constants.decide_for_others = decide_or_fall_back
 
     def execute(self, decision: Decision) -> Step:
         """See System.  Raises InvalidDecision for a decision that the profiled model cannot execute."""
@@ -78,7 +76,7 @@ class EventSystem:
         episode = Episode(self._constants, seed, tau)
         while (request := episode.next_request()) is not None:
             request_id = request.observation.request_id
-            if request.refused or request.skipped:
+            if not request.needs_decision:
                 continue
             if request_id in valid:
                 episode.decide(request_id, valid[request_id])
@@ -94,7 +92,7 @@ class EventSystem:
 
     def _next_step(self, episode: Episode) -> Step:
         request = episode.next_request()
-        while request is not None and (request.refused or request.skipped):
+        while request is not None and not request.needs_decision:
             request = episode.next_request()
         self._request_id = request.observation.request_id if request is not None else -1
         loss_drop = float(episode.job.rounds.take_loss_drop()[0]) if episode.job is not None else 0.0

@@ -45,26 +45,11 @@ class Line:
         before[self._first] = initial[self._groups]
         return before
 
-    def begin(self, arrive: np.ndarray, work: np.ndarray, busy: np.ndarray) -> np.ndarray:
-        """Start of each service, [n] in `order`.  `busy` [servers] is the end of earlier work and is updated.
-
-        All values are in the same unit, seconds or bytes.
-        """
-        if not self.crowded:
-            at_once: np.ndarray = np.maximum(arrive, busy[self.servers])
-            busy[self.servers] = at_once + work
-            return at_once
-        turns, works = self._turns(arrive), self._turns(work)
-        free = busy[self._groups]
-        for turn, turn_work in zip(turns, works, strict=True):
-            np.maximum(turn, free, out=turn)
-            free = turn + turn_work
-        busy[self._groups] = free
-        begin: np.ndarray = turns.ravel()[self._place]
-        return begin
-
     def serve(self, arrive: np.ndarray, work: np.ndarray, busy: np.ndarray, latest: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Start and end of each service, as in `begin`.  Work that would start after `latest` is refused, with end = start."""
+        """Start and end of each service, [n] in `order`.  Work that would start after `latest` is refused, with end = start.
+
+        `busy` [servers] is the end of earlier work and is updated.  All values are in the same unit, seconds or bytes.
+        """
         if not self.crowded:
             begin = np.maximum(arrive, busy[self.servers])
             busy[self.servers] = end = begin + work * (begin <= latest)

@@ -68,20 +68,12 @@ class VectorSim:
         own_price: OwnPrice | None = None,
     ) -> None:
         self.cost_model = catalogued(scenario, profile, split, decisions)
+        self.decisions = self.cost_model.decisions
+        self.num_requests = scenario.workload.num_requests
         self.num_envs, self._pool_size = num_envs, max(pool_size, num_envs)
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
-
-    @property
-    def decisions(self) -> tuple[Decision, ...]:
-        """The decision of each action."""
-        return self.cost_model.decisions
-
-    @property
-    def num_requests(self) -> int:
-        """Number of steps in an episode."""
-        return self._batch.num_requests
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
         """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.

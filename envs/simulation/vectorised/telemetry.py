@@ -112,7 +112,7 @@ class Telemetry:
         self._trends = next_trends(self._trends, now_s - self._trends_at_s, uplink.rate_bytes_per_s, raw[RAW["edge_backlog_s"]], load)
         raw[TREND_ROWS], self._trends_at_s = trend_rows(self._trends), now_s
         predicted, sizes, examples = self._setup.difficulty, self._setup.file_bytes, info[RequestInfo.example].astype(np.int64)
-        return RawState.of_matrix(
+        return RawState(
             raw,
             difficulty=predicted[:, examples] if predicted is not None else None,
             job=job.observe(now_s) if job is not None else None,

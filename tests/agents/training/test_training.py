@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import base64
+import json
+import shutil
+import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,7 +24,7 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NA
 from drlctl.agents.training.train import CurvePoint, TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.messages import Decision
 from tests.agents.bundles import cost_models, make_bundle, record_observations
 from tests.agents.scenarios import short_scenario
@@ -181,6 +185,22 @@ def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     assert [point.timesteps for point in result.curve] == [0, 128, 256, 384, 512]
     assert len((tmp_path / CURVE_NAME).read_bytes().splitlines()) == 5
     assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
+
+
+def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> None:
+    """A run is resumed if its checkpoint names a module that does not exist.  A damaged checkpoint is a typed error."""
+    shutil.copytree(run.folder, tmp_path, dirs_exist_ok=True)
+    with zipfile.ZipFile(run.folder / CHECKPOINT_NAME) as saved, zipfile.ZipFile(tmp_path / CHECKPOINT_NAME, "w") as changed:
+        data = json.loads(saved.read("data"))
+        for value in data.values():
+            if isinstance(value, dict) and b"drlctl" in (pickled := base64.b64decode(value.get(":serialized:", ""))):
+                value[":serialized:"] = base64.b64encode(pickled.replace(b"drlctl", b"absent")).decode()
+        for name in saved.namelist():
+            changed.writestr(name, json.dumps(data) if name == "data" else saved.read(name))
+    assert _train(tmp_path, run.algo, resume=True).curve == run.result.curve
+    (tmp_path / CHECKPOINT_NAME).write_bytes(b"damaged")
+    with pytest.raises(InvalidInput, match="train again without --resume"):
+        _train(tmp_path, run.algo, resume=True)
 
 
 def test_a_finished_run_is_not_trained_again(run: Run) -> None:

@@ -9,8 +9,9 @@ import pytest
 from gymnasium.vector import VectorEnv
 
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.training.train import scaled
-from drlctl.agents.tuning.held_out import HeldOut, choose_always
+from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -100,7 +101,7 @@ def test_held_out_costs_are_reproducible() -> None:
     greedy = held_out.costs_of(Greedy(held_out.cost_model))
     assert greedy.shape == (6,)
     np.testing.assert_array_equal(greedy, held_out.costs_of(Greedy(held_out.cost_model)))
-    device_only = held_out.costs(choose_always(len(_decisions()) - 1))
+    device_only = held_out.costs_of(Static("fixed", held_out.cost_model.decisions[len(_decisions()) - 1]))
     assert greedy.mean() < device_only.mean()
 
 
@@ -111,4 +112,4 @@ def test_held_out_cost_is_the_simulators() -> None:
     sim = VectorSim(scenario, make_profile(scenario), 4, decisions=_decisions(), expected_error=True, pool_size=4)
     sim.reset(np.arange(50, 54))
     total = sum(sim.step(np.ones(4, dtype=np.int64)).reward for _ in range(NUM_REQUESTS))
-    assert held_out.costs(choose_always(1)) == pytest.approx(-total / NUM_REQUESTS)
+    assert held_out.costs_of(Static("fixed", held_out.cost_model.decisions[1])) == pytest.approx(-total / NUM_REQUESTS)

@@ -9,7 +9,6 @@ import pytest
 from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
-    Catalogue,
     always_included,
     build_catalogue,
     catalogued,
@@ -31,7 +30,7 @@ MODEL = build_cost_model(make_profile(), make_fixed_scenario())
 
 
 @pytest.fixture(scope="module")
-def catalogue() -> Catalogue:
+def catalogue() -> CostModel:
     return build_catalogue(MODEL)
 
 
@@ -53,14 +52,14 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
 
 
 @pytest.mark.slow
-def test_coverage_against_brute_force(catalogue: Catalogue) -> None:
+def test_coverage_against_brute_force(catalogue: CostModel) -> None:
     """The catalogue's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
     assert len(catalogue.decisions) < MODEL.num_decisions
     for priced in (True, False):
         assert brute_force_regret(MODEL, catalogue.decisions, 10_000, seed=777, priced=priced).mean() <= 0.005
 
 
-def test_reported_regret_is_brute_forces(catalogue: Catalogue) -> None:
+def test_reported_regret_is_brute_forces(catalogue: CostModel) -> None:
     """`regret` agrees with the brute-force computation."""
     chosen = catalogue.decisions[:6]
     mean, worst = regret(MODEL, [MODEL.find(decision) for decision in chosen], 3000, seed=5)
@@ -82,7 +81,8 @@ def test_always_included_and_within_the_limit(limit: int) -> None:
 
 def test_more_members_lose_less() -> None:
     """Mean regret falls as the limit rises."""
-    regrets = [build_catalogue(MODEL, limit=limit, samples=2000).regret_mean for limit in (5, 6, 7, 8, 16)]
+    catalogues = [build_catalogue(MODEL, limit=limit, samples=2000) for limit in (5, 6, 7, 8, 16)]
+    regrets = [regret(MODEL, [MODEL.find(decision) for decision in each.decisions], 2000, seed=1)[0] for each in catalogues]
     assert regrets == sorted(regrets, reverse=True)
     assert regrets[0] > 10 * regrets[-1]
 
@@ -103,11 +103,11 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     assert lazy == set(chosen)
 
 
-def test_the_same_arguments_give_the_same_catalogue(catalogue: Catalogue) -> None:
+def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> None:
     """The same arguments give the same catalogue and digest."""
     again = build_catalogue(MODEL)
     assert again == catalogue
-    assert again.digest() == catalogue.digest()
+    assert decisions_digest(again.decisions) == decisions_digest(catalogue.decisions)
     indices = [MODEL.find(decision) for decision in catalogue.decisions]
     assert indices == sorted(indices)
 
@@ -123,12 +123,12 @@ def test_an_action_means_the_same_on_every_split(name: str) -> None:
     assert test == build_cost_model(profile, scenario, validation.decisions, "test") != validation
 
 
-def test_digest_is_of_the_decisions_and_their_order(catalogue: Catalogue) -> None:
+def test_digest_is_of_the_decisions_and_their_order(catalogue: CostModel) -> None:
     """The digest depends on the members and their order, and stays the same across versions."""
     decisions = catalogue.decisions
-    copy = msgspec.json.decode(msgspec.json.encode(catalogue), type=Catalogue)
-    assert copy.digest() == catalogue.digest() == decisions_digest(list(decisions))
-    assert decisions_digest(decisions[::-1]) != catalogue.digest() != decisions_digest(decisions[:-1])
+    copy = msgspec.json.decode(msgspec.json.encode(catalogue), type=CostModel)
+    assert decisions_digest(copy.decisions) == decisions_digest(catalogue.decisions) == decisions_digest(list(decisions))
+    assert decisions_digest(decisions[::-1]) != decisions_digest(catalogue.decisions) != decisions_digest(decisions[:-1])
     known = (Decision(model="m", variant="fp32", cuts=(0, 2), exit=0),)
     assert decisions_digest(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, STATE_FIELDS, Encoder, Features, field_table
+from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, STATE_FIELDS, Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Observation, Trends
 from tests.envs.observations import to_observation
@@ -231,7 +231,7 @@ def test_features_carry_over_to_another_time_scale() -> None:
         wan_down_bytes_per_s=MODEL.wan_down_bytes_per_s / slow,
     )
     raw = states(30, seed=7)
-    slower = RawState.of_matrix(raw.matrix.copy())
+    slower = RawState(raw.matrix.copy())
     for name in (
         "device_backlog_s",
         "edge_backlog_s",
@@ -250,11 +250,8 @@ def test_features_carry_over_to_another_time_scale() -> None:
         np.testing.assert_allclose(fast[:, :, CANDIDATE[name]], other[:, :, CANDIDATE[name]], rtol=1e-3, atol=1e-4, err_msg=name)
 
 
-def test_the_table_lists_the_fields() -> None:
-    """Feature names are unique, and the printed table lists all of them in order."""
+def test_feature_names_are_unique() -> None:
+    """Feature names are unique."""
     names = [field.name for field in STATE_FIELDS + CANDIDATE_FIELDS]
     assert len(set(names)) == len(names)
     assert CANDIDATE_FIELDS[PRIOR_INDEX].name == "prior_cost"
-    lines = field_table(CANDIDATE_FIELDS).splitlines()
-    assert lines[0].split("|")[1:3] == [" Num ", f" {'Feature'.ljust(len(lines[0].split('|')[2]) - 2)} "]
-    assert [line.split("|")[2].strip() for line in lines[2:]] == [field.name for field in CANDIDATE_FIELDS]

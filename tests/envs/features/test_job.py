@@ -6,9 +6,9 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.cost.model import build_cost_model, valid_decisions
-from drlctl.envs.features.encoder import Encoder, schema_of, state_size
+from drlctl.envs.cost.training_job import JobTraits
+from drlctl.envs.features.encoder import Encoder, schema_of, state_fields
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.observation_batch import JOB_ROWS, RawState, job_column
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
@@ -90,7 +90,7 @@ def test_a_tau_is_chosen_where_one_is_due_and_nowhere_else() -> None:
     without, with_job = encoder(None), encoder()
     assert without.encode(idle()).taus is None
     assert schema_of(without.cost_model) != schema_of(with_job.cost_model)
-    assert state_size(with_job.cost_model) - state_size(without.cost_model) == len(JOB_FIELDS)
+    assert len(state_fields(with_job.cost_model)) - len(state_fields(without.cost_model)) == len(JOB_FIELDS)
     np.testing.assert_array_equal(without.encode(idle()).state, with_job.encode(idle(VIEW)).state[:, : -len(JOB_FIELDS)])
 
 

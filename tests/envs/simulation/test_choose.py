@@ -10,7 +10,7 @@ import pytest
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import make_sim
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import batch_sim
+from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
@@ -36,7 +36,7 @@ def with_edge(**changes: Any) -> Scenario:
 
 def test_the_vectorised_simulator_is_preferred() -> None:
     """The vectorised simulator is used for scenarios that it models."""
-    assert isinstance(batch_sim(busy_scenario(), make_profile(), 2), VectorSim)
+    assert simulator_class(busy_scenario()) is VectorSim
 
 
 @pytest.mark.slow
@@ -46,7 +46,7 @@ def test_the_vectorised_simulator_is_preferred() -> None:
 def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     """Other scenarios use the event-driven simulator, also in the registered environments."""
     scenario = with_edge(**edge)
-    assert isinstance(batch_sim(scenario, make_profile(), 2), EventSim)
+    assert simulator_class(scenario) is EventSim
     env = make_sim(scenario, make_profile())
     _, info = env.reset(seed=1)
     assert info["request_id"] == 0
@@ -65,17 +65,17 @@ def test_peer_offloading_needs_several_edges() -> None:
     scenario = busy_scenario(20)
     several = msgspec.structs.replace(scenario.topology, num_edges=2)
     alone = msgspec.structs.replace(scenario, topology=several)
-    assert isinstance(batch_sim(alone, make_profile(), 1), VectorSim)
+    assert simulator_class(alone) is VectorSim
     edge = msgspec.structs.replace(scenario.topology.edge, handover=HandoverConfig())
     two = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge, num_edges=2))
-    assert isinstance(batch_sim(two, make_profile(), 1), EventSim)
+    assert simulator_class(two) is EventSim
 
 
 def test_radio_states_do_not_need_events() -> None:
     """Radio states alone do not need the event-driven simulator."""
     scenario = busy_scenario(20)
     topology = msgspec.structs.replace(scenario.topology, radio_power=RADIOS["lte"], radio=msgspec.UNSET)
-    assert isinstance(batch_sim(msgspec.structs.replace(scenario, topology=topology), make_profile(), 1), VectorSim)
+    assert simulator_class(msgspec.structs.replace(scenario, topology=topology)) is VectorSim
 
 
 @pytest.mark.parametrize("cut", [0, 1])

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.tuning.held_out import HeldOut, choose_always
+from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.make import resolve
 from drlctl.experiments.results.stats import (
     Estimate,
@@ -29,7 +30,10 @@ def pool() -> dict[str, np.ndarray]:
     scenario, profile = resolve("congested", None)
     held_out = HeldOut(scenario, profile, None, 600)
     in_the_cloud = next(index for index, decision in enumerate(held_out.cost_model.decisions) if decision.cuts == (0, 0))
-    return {"greedy": held_out.costs_of(Greedy(held_out.cost_model)), "cloud": held_out.costs(choose_always(in_the_cloud))}
+    return {
+        "greedy": held_out.costs_of(Greedy(held_out.cost_model)),
+        "cloud": held_out.costs_of(Static("fixed", held_out.cost_model.decisions[in_the_cloud])),
+    }
 
 
 def covered(pool: dict[str, np.ndarray], num_seeds: int) -> dict[str, float]:

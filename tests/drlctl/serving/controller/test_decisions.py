@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.envs.cost.job_traits import JobTraits
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.training_job import JobTraits
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile
 from drlctl.runtime.messages import Decided, JobView, LinkView, NodeView, Observation, Refused
 from drlctl.serving.controller.decisions import Controller, prepare

@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.tuning.rules import TUNED
-from drlctl.envs.cost.job_traits import JobTraits
+from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.job_config import decided_tau
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.running.rollout import RemotePolicy, WithTau

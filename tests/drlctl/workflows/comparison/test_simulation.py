@@ -100,11 +100,11 @@ def test_an_unknown_reference_is_refused(tmp_path: Path) -> None:
 
 
 OWN_GREEDY = """
-from drlctl.agents.heuristics.greedy import greedy
+from drlctl.agents.heuristics.greedy import Greedy
 
 class Own:
     def __init__(self, decisions, catalogue):
-        self.decide = greedy(decisions, catalogue).decide
+        self.decide = Greedy(catalogue).decide
 """
 
 

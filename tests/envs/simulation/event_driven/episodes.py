@@ -42,7 +42,7 @@ def run_episode(
     observations = []
     while (ask := episode.next_request()) is not None:
         observations.append(ask.observation)
-        if not (ask.refused or ask.skipped):
+        if ask.needs_decision:
             episode.decide(ask.observation.request_id, chosen[ask.observation.request_id])
     report = episode.job.rounds.report(0) if episode.job is not None else None
     return EpisodeResult(observations, sorted(episode.take_ended(), key=lambda outcome: outcome.request_id), report)

@@ -9,7 +9,7 @@ import pytest
 from drlctl.agents.heuristics.selection import Static
 from drlctl.envs.make import shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.choose import batch_sim
+from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import event_driven_features
@@ -94,7 +94,7 @@ def test_agents_can_train_with_several_devices() -> None:
     """Scenarios with several devices use the event-driven simulator for training."""
     scenario, profile = scenario_of(2, num_requests=10), shipped_profile("digits-cnn")
     assert any("num_devices" in reason for reason in event_driven_features(scenario))
-    sim = batch_sim(scenario, profile, num_envs=2)
+    sim = simulator_class(scenario)(scenario, profile, num_envs=2)
     assert isinstance(sim, EventSim)
     sim.reset([1, 2])
     ended = [sim.step(np.zeros(2, dtype=np.int64)).ended for _ in range(10)]

@@ -45,18 +45,6 @@ def test_every_server_is_served_first_come_first_served(num: int, patience_s: fl
     np.testing.assert_allclose(busy, expected_busy, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("num", [1, 200])
-def test_begin_and_serve_agree_without_expiry(num: int) -> None:
-    """`begin` and `serve` agree if nothing expires."""
-    rng = np.random.default_rng(num)
-    servers, arrive, work = rng.integers(20, size=num), rng.random(num), rng.random(num)
-    line, busy = Line(servers, arrive), np.zeros(20)
-    also_busy = busy.copy()
-    begin = line.begin(arrive[line.order], work[line.order], busy)
-    assert begin.tolist() == line.serve(arrive[line.order], work[line.order], also_busy, np.full(num, np.inf))[0].tolist()
-    assert busy.tolist() == also_busy.tolist()
-
-
 def test_background_work_equals_the_loop() -> None:
     """The background work until any time, and its completion time, equal those of the loop."""
     rng, service_s = np.random.default_rng(3), 0.01
