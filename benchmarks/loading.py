@@ -18,7 +18,7 @@ from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.system import Step, System
+from drlctl.envs.system import System, SystemStep
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.segments import segments_of
@@ -71,7 +71,7 @@ def cold_edge_scenario(model_dir: Path, rate_per_s: float, num_requests: int) ->
 
 def run_episode(system: System, num_stages: int, seed: int) -> list[Request]:
     """Run an episode with `alternating` decisions.  Returns its requests by id."""
-    step: Step = system.reset(seed)
+    step: SystemStep = system.reset(seed)
     at_s, outcomes = {}, list(step.outcomes)
     while step.observation is not None:
         request_id = step.observation.request_id

@@ -210,3 +210,8 @@ def used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) 
 def cost_terms(objective: Objective, outcome: Outcome) -> dict[str, float]:
     """Price of one outcome by term, with 0 for terms without a weight."""
     return dict.fromkeys(TERMS, 0.0) | price_terms(objective, OutcomeQuantities(outcome))
+
+
+def cost(objective: Objective, outcome: Outcome) -> float:
+    """Price of one outcome."""
+    return float(price(objective, OutcomeQuantities(outcome)))

@@ -17,7 +17,7 @@ from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import TERMS, TRAINING_TERM, JobProgress, Objective, OutcomeQuantities, OwnPrice, job_price, price_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
-from drlctl.envs.system import Step, System
+from drlctl.envs.system import System, SystemStep
 from drlctl.runtime.errors import PeerError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
@@ -122,7 +122,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._encoder, self._view = Encoder(cost_model), make_view(cost_model, view)
         self.observation_space = self._view.space
         self.action_space: spaces.Space[Any] = action_space(cost_model)
-        self._step: Step | None = None
+        self._step: SystemStep | None = None
         self._features: Features | None = None
         self._early: tuple[Outcome, ...] = ()
         self._num_ended = self._num_answered = 0
@@ -195,7 +195,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self._renderer is not None:
             self._renderer.close()
 
-    def _encode(self, step: Step) -> FeatureDict:
+    def _encode(self, step: SystemStep) -> FeatureDict:
         if step.observation is not None:
             raw = RawState.from_observation(step.observation)
             self._features = self._encoder.encode(raw)

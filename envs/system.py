@@ -10,7 +10,7 @@ import msgspec
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a decision: the next request, and the outcomes since the last decision."""
 
     observation: Observation | None
@@ -24,14 +24,14 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 class System(Protocol):
     """Executes decisions for one episode after another.
 
-    Every request of an episode has exactly one outcome by the time `Step.observation` is None.
+    Every request of an episode has exactly one outcome by the time `SystemStep.observation` is None.
     A failed request is an outcome; a failed system raises SystemFailure.
     """
 
-    def reset(self, seed: int) -> Step:
+    def reset(self, seed: int) -> SystemStep:
         """Start an episode with empty queues.  `seed` determines arrivals, inputs and link rates."""
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Execute a decision for the observed request, and wait for the next request that needs one."""
 
     def close(self) -> None:
@@ -67,7 +67,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True):
 class TrainingSystem(System, Protocol):
     """A system that can run a training job beside its requests."""
 
-    def reset(self, seed: int, *, tau: TauSpec | None = None) -> Step:
+    def reset(self, seed: int, *, tau: TauSpec | None = None) -> SystemStep:
         """As `System.reset`.  `tau` is the rule that sets the job's tau; None: decisions set it."""
 
     def job_report(self) -> JobReport | None:

@@ -17,7 +17,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict, action_space
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
-from drlctl.envs.simulation.vectorised.episode_batch import Ended
+from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
 from drlctl.envs.simulation.vectorised.simulator import POOL_SIZE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
@@ -47,7 +47,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     """The present observations before they were scaled to features."""
     features: Features
     """All features of the present observations."""
-    ended: Ended
+    ended: EndedBatch
     """The requests that ended in the last step."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012

@@ -68,7 +68,7 @@ class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         require(len(self.tenant) <= MAX_NAME_CHARS, f"background tenant must have at most {MAX_NAME_CHARS} characters")
 
 
-class Requests(msgspec.Struct, frozen=True, kw_only=True):
+class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one episode."""
 
     arrival_s: np.ndarray
@@ -82,13 +82,13 @@ class Requests(msgspec.Struct, frozen=True, kw_only=True):
 _REQUEST_SALT, _BACKGROUND_SALT = 11, 12
 
 
-def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> Requests:
+def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> DrawnRequests:
     """Draw the arrivals and inputs of an episode."""
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _REQUEST_SALT])
     arrival_s = modulated_arrivals(
         rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
     )
-    return Requests(
+    return DrawnRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
         perturbed=draw_perturbed(config.inputs, seed, config.num_requests),

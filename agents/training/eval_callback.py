@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.bundle import Bundle, BundleManifest, load_bundle
+from drlctl.agents.learned.bundle import Bundle, BundleManifest
 from drlctl.agents.learned.network import Float32, ScoringNetwork
 from drlctl.agents.training.algorithms import scorer_of
-from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, RunFolder
+from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
 from drlctl.agents.tuning.held_out import Chooser, HeldOut, is_clearly_less
 from drlctl.envs.features.encoder import Features
 from drlctl.runtime.progress import Progress
@@ -40,7 +40,7 @@ class EvalCallback(BaseCallback):
         self,
         held_out: HeldOut,
         manifest: BundleManifest,
-        folder: RunFolder,
+        folder: TrainingFolder,
         phase: TrainingPhase,
         num_evaluations: int,
         progress: Progress,
@@ -72,7 +72,7 @@ class EvalCallback(BaseCallback):
 
     def load(self) -> Bundle:
         """Make the run folder's bundle the best.  Raises as `resume`."""
-        self.best = load_bundle(self._folder.bundle_path)
+        self.best = self._folder.load_bundle()
         self.best.check_version(self._manifest.cost_model.model_version)
         self.best.check_catalogue(self._manifest.catalogue_digest)
         self.best.check_taus(self._manifest.cost_model.job)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle, save_bundle
+from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
@@ -68,7 +68,7 @@ def read_curve(path: Path) -> list[CurvePoint]:
     return points
 
 
-class RunFolder:
+class TrainingFolder:
     """Reads and writes the folder's files.  Raises OSError when that fails."""
 
     def __init__(self, path: Path) -> None:
@@ -105,6 +105,10 @@ class RunFolder:
     def save_bundle(self, bundle: Bundle) -> Bundle:
         """Save the best bundle, signed if this user has a key, and return it with its digests filled in."""
         return save_bundle(bundle, self.bundle_path, own_key())
+
+    def load_bundle(self) -> Bundle:
+        """Load the best bundle so far.  Raises InvalidBundle."""
+        return load_bundle(self.bundle_path)
 
     def load_checkpoint(self, agent: Agent, name: str) -> Agent:
         """A saved agent, with the environment and the code of `agent`.  Raises InvalidInput if the file is damaged."""

@@ -22,7 +22,7 @@ from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, network_chooser
-from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunFolder, RunRequest
+from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
 from drlctl.agents.wrappers.request_env import RequestEnv
@@ -126,7 +126,7 @@ def train(
     job = cost_model.job
     untrained = untrained_taus(cost_model, seed) if job is not None else None
     manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps), scores, untrained)
-    folder = RunFolder(out_dir)
+    folder = TrainingFolder(out_dir)
     requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps if job is None else timesteps // 2)
     eval_callback = EvalCallback(
         held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
@@ -151,7 +151,7 @@ def train(
     )
 
 
-def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: RunFolder | None, logger: Logger) -> None:
+def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: TrainingFolder | None, logger: Logger) -> None:
     """Train the agent for the callback's phase, from the phase's checkpoint in the folder `resumed` if there is one."""
     phase = eval_callback.phase
     if resumed is not None and resumed.can_resume(phase.checkpoint):

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.comparison import Comparison, Times, plain_state
+from drlctl.envs.cost.comparison import RequestComparer, Times, plain_state
 from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
@@ -77,7 +77,7 @@ class DriftWatch:
 
     name = "queue-price"
 
-    def __init__(self, comparison: Comparison, limit: float = MAX_DRIFT) -> None:
+    def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT) -> None:
         self._comparison, self._model, self._limit = comparison, comparison.cost_model, limit
         self._samples = {part: _Samples() for part in PARTS}
         self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.agents.learned.bundle import load_bundle
-from drlctl.envs.cost.comparison import Comparison
+from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
@@ -45,7 +45,7 @@ class DeviceFallback(DriftWatch):
     """The queue price, corrected by the device's own reports."""
 
     def __init__(self, cost_model: CostModel) -> None:
-        super().__init__(Comparison(cost_model))
+        super().__init__(RequestComparer(cost_model))
         self._num_exits = len(cost_model.difficulty)
 
     def check_version(self, manifest: Manifest) -> None:

@@ -28,7 +28,7 @@ class _Quantities(OutcomeQuantities):
     """Set from the cost model, because reports do not have it."""
 
 
-class Comparison:
+class RequestComparer:
     """Compares requests with one cost model.  Not thread-safe."""
 
     def __init__(self, cost_model: CostModel) -> None:

@@ -20,7 +20,7 @@ import numpy as np
 from drlctl.envs.inputs import perturbed_picture
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.system import JobReport, Step
+from drlctl.envs.system import JobReport, SystemStep
 from drlctl.envs.workload import BackgroundConfig, background_decision, background_work, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
@@ -67,7 +67,7 @@ EPISODE_BITS = 28
 """Bits of an episode's number.  So wire ids are smaller than those of sessions (runtime/transport/session.py)."""
 
 
-class Episode:
+class LiveEpisode:
     """The schedule and the progress of a running episode."""
 
     def __init__(self, scenario: Scenario, seed: int, number: int, examples: Examples) -> None:
@@ -117,7 +117,7 @@ class _EpisodeOrder(NamedTuple):
     """An order to the thread to start an episode."""
 
     start: StartEpisode
-    episode: Episode
+    episode: LiveEpisode
 
 
 class _PendingDecision(NamedTuple):
@@ -158,7 +158,7 @@ class LiveSystem:
         self._pending: deque[_PendingDecision] = deque()
         self._ended: deque[Outcome] = deque()
         self._orders: deque[Decided | _EpisodeOrder] = deque()
-        self._episode: Episode | None = None
+        self._episode: LiveEpisode | None = None
         self._started_seed: int | None = None
         self._error: Exception | None = None
         self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
@@ -178,7 +178,7 @@ class LiveSystem:
 
     # ------------------------------------------------------------ System
 
-    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> Step:
+    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.
 
         `controller`: address of a daemon that decides all requests; then use `wait` for the outcomes.
@@ -193,11 +193,11 @@ class LiveSystem:
                 return step
         return self._begin(seed, controller, tau)
 
-    def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> Step:
+    def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> SystemStep:
         if self._is_guest:
             self._drain()
         self._number = (self._number + 1) % (1 << EPISODE_BITS)
-        episode = Episode(self.scenario, seed, self._number, self._examples)
+        episode = LiveEpisode(self.scenario, seed, self._number, self._examples)
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
@@ -206,7 +206,7 @@ class LiveSystem:
             self.job.begin(self._number, tau)
         self._add_order(_EpisodeOrder(start=start, episode=episode))
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
-        return self.wait() if controller is None else Step(observation=None, outcomes=())
+        return self.wait() if controller is None else SystemStep(observation=None, outcomes=())
 
     def _drain(self) -> None:
         """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""
@@ -215,7 +215,7 @@ class LiveSystem:
             if device.receive(DRAIN_S) is None:
                 raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""
         if self._current is None:
             raise SystemFailure("no request awaits a decision; call reset first")
@@ -223,7 +223,7 @@ class LiveSystem:
         self._add_order(Decided(request_id=current.request_id, decision=decision))
         return self.wait()
 
-    def wait(self) -> Step:
+    def wait(self) -> SystemStep:
         """Wait until a request needs a decision or the episode is over.
 
         Raises SystemFailure if no outcome arrives for the deadline plus ANSWER_S.
@@ -248,12 +248,12 @@ class LiveSystem:
                 if not self._changed.wait(1.0) and self._nodes is not None:
                     self._nodes.check()
 
-    def _step(self, pending: _PendingDecision | None) -> Step:
+    def _step(self, pending: _PendingDecision | None) -> SystemStep:
         outcomes = tuple(self._ended)
         self._ended.clear()
         self._current = pending
         drop = self.job.take_loss_drop() if self.job is not None else 0.0
-        return Step(observation=pending.observation if pending is not None else None, outcomes=outcomes, loss_drop=drop)
+        return SystemStep(observation=pending.observation if pending is not None else None, outcomes=outcomes, loss_drop=drop)
 
     def _next_pending(self) -> _PendingDecision | None:
         """The oldest request for which the device still waits."""
@@ -329,7 +329,7 @@ class LiveSystem:
                 self._ended.clear()
                 self._episode = order.episode
 
-    def _send_due(self, episode: Episode) -> None:
+    def _send_due(self, episode: LiveEpisode) -> None:
         now_s = time.perf_counter() - episode.zero_s
         arrival_s = episode.requests.arrival_s
         while episode.next_request < len(arrival_s) and arrival_s[episode.next_request] <= now_s:
@@ -396,7 +396,7 @@ class LiveSystem:
             episode.num_ended += 1
             self._changed.notify_all()
 
-    def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: Episode, index: int) -> Outcome:
+    def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.zero_s - float(episode.requests.arrival_s[index])
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s

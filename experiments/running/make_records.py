@@ -11,7 +11,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TRAINING_TERM, JobProgress, cost_terms, job_price
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import Requests, draw_requests
+from drlctl.envs.workload import DrawnRequests, draw_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.placement import placement
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
@@ -62,7 +62,7 @@ class Annotator:
         outcomes = sorted(episode.outcomes, key=lambda outcome: outcome.request_id)
         return [self._record(episode, requests, outcome, simulated.get(outcome.request_id)) for outcome in outcomes]
 
-    def _record(self, episode: PlayedEpisode, requests: Requests, outcome: Outcome, simulated: Outcome | None) -> Record:
+    def _record(self, episode: PlayedEpisode, requests: DrawnRequests, outcome: Outcome, simulated: Outcome | None) -> Record:
         if not 0 <= outcome.request_id < len(requests.arrival_s):
             raise SystemFailure(f"got an outcome for request {outcome.request_id}, but the episode has {len(requests.arrival_s)} requests")
         choice = episode.choices.get(outcome.request_id)

@@ -12,7 +12,7 @@ import msgspec
 
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.system import JobReport, SharedSystem, Step, System, TrainingSystem
+from drlctl.envs.system import JobReport, SharedSystem, System, SystemStep, TrainingSystem
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
@@ -41,10 +41,10 @@ EvaluatedPolicy = Policy | RemotePolicy | WithTau
 class HostedSystem(System, Protocol):
     """A system whose device can ask a controller over the network."""
 
-    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> Step:
+    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.  With `controller`, the device asks that endpoint and steps have no observation.  `tau`: see TrainingSystem."""
 
-    def wait(self) -> Step:
+    def wait(self) -> SystemStep:
         """Block until requests have ended.  A step without outcomes ends the episode."""
 
 
@@ -92,7 +92,7 @@ def run_episode(
     decider = policy.policy if isinstance(policy, WithTau) else policy
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
-    step: Step | None = _reset(system, decider, seed, fallback, tau)
+    step: SystemStep | None = _reset(system, decider, seed, fallback, tau)
     while step is not None:
         _collect(step, outcomes)
         if isinstance(decider, LearningPolicy):
@@ -143,7 +143,7 @@ def run_side_by_side(
         return list(pool.map(run_one, range(len(seeds))))
 
 
-def _reset(system: System, policy: Policy | RemotePolicy, seed: int, fallback: Policy | None, tau: TauSpec | None) -> Step:
+def _reset(system: System, policy: Policy | RemotePolicy, seed: int, fallback: Policy | None, tau: TauSpec | None) -> SystemStep:
     if isinstance(policy, RemotePolicy):
         hosted = _hosted(system)
         rule = {} if tau is None else {"tau": tau}
@@ -169,7 +169,7 @@ def _hosted(system: object) -> HostedSystem:
     return system
 
 
-def _collect(step: Step, outcomes: dict[int, Outcome]) -> None:
+def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
     for outcome in step.outcomes:
         if outcome.request_id in outcomes:
             raise SystemFailure(f"request {outcome.request_id} ended twice")

@@ -11,10 +11,11 @@ import pytest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.make import shipped_profile
+from drlctl.envs.objective import cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.system import Step, System
+from drlctl.envs.system import System, SystemStep
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
@@ -22,7 +23,6 @@ from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.busy import busy_scenario
-from tests.envs.observations import cost
 
 pytestmark = pytest.mark.timed
 
@@ -87,7 +87,7 @@ def system(request: pytest.FixtureRequest, profile: Profile) -> Iterator[System]
 
 def run_episode(system: System, cost_model: CostModel, seed: int = SEED) -> tuple[list[Observation], list[Outcome], dict[int, Decision]]:
     """Run an episode with all decisions in turn.  Returns the observations, the outcomes, and the decisions by request id."""
-    step: Step = system.reset(seed)
+    step: SystemStep = system.reset(seed)
     observed, outcomes, decided = [], list(step.outcomes), {}
     while step.observation is not None:
         observed.append(step.observation)

@@ -7,9 +7,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.objective import Objective, OutcomeQuantities, price
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS, RawState
-from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation, Outcome, Trends
+from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation, Trends
 
 _COUNTS = ("num_rounds", "tau", "num_steps")
 
@@ -79,8 +78,3 @@ def _link(value: dict[str, float], link: str) -> LinkView:
         age_s=value[f"{link}_age_s"],
         overdue_s=value.get(f"{link}_overdue_s", 0.0),
     )
-
-
-def cost(objective: Objective, outcome: Outcome) -> float:
-    """Price of one outcome."""
-    return float(price(objective, OutcomeQuantities(outcome)))

@@ -21,18 +21,17 @@ import drlctl.envs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.make import catalogued, make_sim, resolve
-from drlctl.envs.objective import TERMS
+from drlctl.envs.objective import TERMS, cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.register import LIVE_ID, SIM_ID, register_envs
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.system import Step
+from drlctl.envs.system import SystemStep
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile, SystemFailure
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from tests.envs.busy import busy_scenario
-from tests.envs.observations import cost
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 
@@ -45,11 +44,11 @@ class Breaking(EventSystem):
         self._left, self._empty = breaks_at, empty
         self.num_closed = 0
 
-    def reset(self, seed: int) -> Step:
+    def reset(self, seed: int) -> SystemStep:
         step = super().reset(seed)
-        return Step(observation=None, outcomes=()) if self._empty else step
+        return SystemStep(observation=None, outcomes=()) if self._empty else step
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         self._left -= 1
         if self._left < 0:
             raise SystemFailure("the edge's process is gone")

@@ -8,7 +8,7 @@ import numpy as np
 
 from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.scenario import EvaluationConfig, Scenario
-from drlctl.envs.system import Step
+from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Breakdown, Decision, LinkView, NodeView, Observation, Outcome, TauSpec
@@ -50,7 +50,7 @@ class QueueSystem:
         self._controller: Policy | None = None
         self.num_closed = 0
 
-    def reset(self, seed: int, controller: str | None = None) -> Step:
+    def reset(self, seed: int, controller: str | None = None) -> SystemStep:
         """Start with empty queues.  With `controller`, the constructor's policy decides as a remote one."""
         self._requests = draw_requests(self._scenario.workload, seed, NUM_EXAMPLES)
         self._rng = np.random.default_rng([seed, 5])
@@ -62,17 +62,17 @@ class QueueSystem:
         self._controller = self._controllers[controller] if controller is not None else None
         if self._controller is not None:
             self._controller.reset(seed)
-            return Step(observation=None, outcomes=())
-        return Step(observation=self._observe(), outcomes=())
+            return SystemStep(observation=None, outcomes=())
+        return SystemStep(observation=self._observe(), outcomes=())
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Run one request, and return the outcomes until the next arrival."""
         self._run(decision)
         if self._next < len(self._requests.arrival_s):
-            return Step(observation=self._observe(), outcomes=self._ended(float(self._requests.arrival_s[self._next])))
-        return Step(observation=None, outcomes=self._ended(float("inf")))
+            return SystemStep(observation=self._observe(), outcomes=self._ended(float(self._requests.arrival_s[self._next])))
+        return SystemStep(observation=None, outcomes=self._ended(float("inf")))
 
-    def wait(self) -> Step:
+    def wait(self) -> SystemStep:
         """Let the remote policy decide one request."""
         assert self._controller is not None
         outcomes: tuple[Outcome, ...] = ()
@@ -81,7 +81,7 @@ class QueueSystem:
                 self._run(self._controller.decide(self._observe()))
             now_s = float(self._requests.arrival_s[self._next]) if self._next < len(self._requests.arrival_s) else float("inf")
             outcomes = self._ended(now_s)
-        return Step(observation=None, outcomes=outcomes)
+        return SystemStep(observation=None, outcomes=outcomes)
 
     def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
         """Run the same requests with given decisions; EDGE where there is none."""
@@ -213,7 +213,7 @@ class Breaking(QueueSystem):
         super().__init__(scenario)
         self._breaks = breaks
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Raise SystemFailure in the middle of such an episode."""
         if self._next == 10 and self._breaks(self._seed):
             raise SystemFailure("the edge node died")

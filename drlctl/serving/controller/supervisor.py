@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.envs import objective
-from drlctl.envs.cost.comparison import Comparison, plain_state
+from drlctl.envs.cost.comparison import RequestComparer, plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import Decided, DeviceReport, Drift, Observation, Outcome
@@ -52,7 +52,7 @@ class _Deployed:
     """A policy, and the drift of each device from it."""
 
     controller: Controller
-    comparison: Comparison
+    comparison: RequestComparer
     watches: dict[bytes, DriftWatch] = field(default_factory=dict)
 
 
@@ -226,7 +226,7 @@ class Supervisor:
         self._last_verdict = self._tell("a candidate is refused", "reason", reason, "warning")
 
     def _deploy(self, loaded: LoadedPolicy) -> _Deployed:
-        return _Deployed(Controller(loaded, self._others), Comparison(loaded.cost_model))
+        return _Deployed(Controller(loaded, self._others), RequestComparer(loaded.cost_model))
 
     def _shadow(self, candidate: _Candidate, peer: bytes, question: Answered) -> None:
         """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""

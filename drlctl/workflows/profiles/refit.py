@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.comparison import Comparison
+from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
 from drlctl.envs.simulation.vectorised.setup import background_job_s, link_in_force
@@ -38,7 +38,7 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
     Raises InvalidConfig for measurements that no scenario can have.
     """
     scenario, profile = before
-    comparison = Comparison(build_cost_model(profile, scenario))
+    comparison = RequestComparer(build_cost_model(profile, scenario))
     times = [comparison.times(request.observation, request.ended) for request in requests]
     factors: dict[str, float] = {
         tier: _median([each[tier].measured_s / each[tier].expected_s for each in times if tier in each], 1.0) or 1.0 for tier in TIERS

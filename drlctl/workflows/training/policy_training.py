@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, RunFolder
+from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, TrainingFolder
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Grid
@@ -83,7 +83,7 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     results = []
     for part, trained in spread(train_part, parts, ray=ray, progress=progress):
         assert part.folder is not None
-        folder = RunFolder(part.folder)
+        folder = TrainingFolder(part.folder)
         if ray:
             folder.save_bundle(folder.load_bundle())  # this signs it, for which the workers have no key
         results.append(msgspec.structs.replace(trained, bundle=str(folder.bundle_path)))

@@ -14,8 +14,8 @@ from drlctl.envs.objective import JobProgress, OutcomeQuantities, OwnPrice, job_
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
-from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, Episode
-from drlctl.envs.simulation.vectorised.episode_batch import Ended
+from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
+from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
 from drlctl.envs.simulation.vectorised.setup import Answers
 from drlctl.envs.simulation.vectorised.simulator import SimStep
 from drlctl.runtime.errors import InvalidDecision
@@ -110,7 +110,7 @@ class EventSim:
     # ------------------------------------------------------------ episodes
 
     def _start(self, seeds: Sequence[int]) -> RawState:
-        self._episodes = [Episode(self._constants, seed, self._tau) for seed in seeds]
+        self._episodes = [EventEpisode(self._constants, seed, self._tau) for seed in seeds]
         self._actions: list[dict[int, int]] = [{} for _ in seeds]
         self._pending: list[dict[int, float]] = [{} for _ in seeds]
         self._index = 0
@@ -123,7 +123,7 @@ class EventSim:
         self._raw = RawState.from_observations([request.observation for request in self._requests])
         return self._raw
 
-    def _take_ended(self) -> Ended:
+    def _take_ended(self) -> EndedBatch:
         found = [(env, outcome) for env, episode in enumerate(self._episodes) for outcome in episode.take_ended()]
         for env, outcome in found:
             self._pending[env].pop(outcome.request_id, None)
@@ -131,7 +131,7 @@ class EventSim:
         prices = [self._price(OutcomeQuantities(one, probability)) for (_, one), probability in zip(found, wrong, strict=True)]
         envs = np.array([env for env, _ in found], dtype=np.int64)
         requests = np.array([one.request_id for _, one in found], dtype=np.int64)
-        return Ended(
+        return EndedBatch(
             env=envs,
             request=requests,
             cost=np.array([sum(terms.values()) for terms in prices], dtype=np.float64),

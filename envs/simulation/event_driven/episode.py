@@ -41,7 +41,7 @@ class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
     """False if the device refused it, or its filter answered it."""
 
 
-class Episode:
+class EventEpisode:
     """The episode of one seed, which begins with empty queues."""
 
     def __init__(self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None) -> None:

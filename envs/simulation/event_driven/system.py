@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import Decide, SimulationConstants
-from drlctl.envs.simulation.event_driven.episode import Episode
-from drlctl.envs.system import JobReport, Step
+from drlctl.envs.simulation.event_driven.episode import EventEpisode
+from drlctl.envs.system import JobReport, SystemStep
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
@@ -30,12 +30,12 @@ class EventSystem:
         self.cost_model = build_cost_model(profile, scenario, split=split)
         self._constants = SimulationConstants(scenario, profile, split, examples)
         self._least_cost = self._constants.decide_for_others
-        self._episode: Episode | None = None
+        self._episode: EventEpisode | None = None
         self._request_id = -1
 
-    def reset(self, seed: int, tau: TauSpec | None = None) -> Step:
+    def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """See System and TrainingSystem."""
-        self._episode = Episode(self._constants, seed, tau)
+        self._episode = EventEpisode(self._constants, seed, tau)
         return self._next_step(self._episode)
 
     def decide_for_others(self, decide: Decide) -> None:
@@ -52,7 +52,7 @@ class EventSystem:
 
         self._constants.decide_for_others = decide_or_fall_back
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """See System.  Raises InvalidDecision for a decision that the profiled model cannot execute."""
         if self._episode is None or self._request_id < 0:
             raise SystemFailure("no request awaits a decision; call reset first")
@@ -73,7 +73,7 @@ class EventSystem:
         Requests without a decision end as if the device had refused them.  `tau` as for `reset`.
         """
         valid = {request_id: self._valid(decision) for request_id, decision in decisions.items()}
-        episode = Episode(self._constants, seed, tau)
+        episode = EventEpisode(self._constants, seed, tau)
         while (request := episode.next_request()) is not None:
             request_id = request.observation.request_id
             if not request.needs_decision:
@@ -90,10 +90,12 @@ class EventSystem:
         self.cost_model.find(decision)
         return decision
 
-    def _next_step(self, episode: Episode) -> Step:
+    def _next_step(self, episode: EventEpisode) -> SystemStep:
         request = episode.next_request()
         while request is not None and not request.needs_decision:
             request = episode.next_request()
         self._request_id = request.observation.request_id if request is not None else -1
         loss_drop = float(episode.job.rounds.take_loss_drop()[0]) if episode.job is not None else 0.0
-        return Step(observation=request.observation if request is not None else None, outcomes=episode.take_ended(), loss_drop=loss_drop)
+        return SystemStep(
+            observation=request.observation if request is not None else None, outcomes=episode.take_ended(), loss_drop=loss_drop
+        )

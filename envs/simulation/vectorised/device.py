@@ -6,15 +6,15 @@ import numpy as np
 
 from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import JobRun
-from drlctl.envs.simulation.vectorised.rows import Requests, Row, Waiting
+from drlctl.envs.simulation.vectorised.rows import RequestTable, TableRow, WaitingList
 from drlctl.envs.simulation.vectorised.setup import Need, Setup
 from drlctl.runtime.protocol.admission import longest_wait_s
 
 
-class Device:
+class Devices:
     """N devices."""
 
-    def __init__(self, setup: Setup, requests: Requests, to_uplink: Waiting, job: JobRun | None = None) -> None:
+    def __init__(self, setup: Setup, requests: RequestTable, to_uplink: WaitingList, job: JobRun | None = None) -> None:
         """`to_uplink`: receives requests that leave the device.  `job`: trains while the device is idle."""
         self._setup, self._requests, self._to_uplink, self._job = setup, requests, to_uplink, job
         self.busy_s = np.zeros(requests.num_envs)
@@ -41,13 +41,13 @@ class Device:
         if any_refused:
             needs[:, refused] = 0.0
             needs[Need.local_s, refused] = -np.inf
-        table[Row.needs, now] = needs[Need.kept]
-        table[Row.flights, now] = self._episodes.flights(index)
-        table[Row.arrival_s, now], table[Row.expires_s, now] = info[RequestInfo.arrival_s], info[RequestInfo.expires_s]
-        table[Row.wrong, now], table[Row.exit_path, now] = setup.answers.wrong(exit_paths, examples), exit_paths
+        table[TableRow.needs, now] = needs[Need.kept]
+        table[TableRow.flights, now] = self._episodes.flights(index)
+        table[TableRow.arrival_s, now], table[TableRow.expires_s, now] = info[RequestInfo.arrival_s], info[RequestInfo.expires_s]
+        table[TableRow.wrong, now], table[TableRow.exit_path, now] = setup.answers.wrong(exit_paths, examples), exit_paths
         self._begin(index, info, needs, loads_s)
         if any_refused:
-            table[Row.end_s, now][refused] = info[RequestInfo.arrival_s, refused] + setup.base_s
+            table[TableRow.end_s, now][refused] = info[RequestInfo.arrival_s, refused] + setup.base_s
         return needs
 
     def _begin(self, index: int, info: np.ndarray, needs: np.ndarray, loads_s: np.ndarray) -> None:
@@ -63,13 +63,13 @@ class Device:
         np.copyto(self.busy_s, end_s, where=runs)
         handed = (needs[Need.leaves] > 0) & admitted
         finish_s = np.where(admitted, end_s + needs[Need.local_s], np.inf)
-        table[Row.sending_s, now] = table[Row.radio_joules, now] = 0.0
-        table[Row.handed_s, now] = handed_s = end_s + setup.uplink_half_s
-        table[Row.finish_s, now] = finish_s
-        table[Row.end_s, now] = np.where(admitted, np.minimum(finish_s, expires_s), joins_s + setup.base_s / 2)
+        table[TableRow.sending_s, now] = table[TableRow.radio_joules, now] = 0.0
+        table[TableRow.handed_s, now] = handed_s = end_s + setup.uplink_half_s
+        table[TableRow.finish_s, now] = finish_s
+        table[TableRow.end_s, now] = np.where(admitted, np.minimum(finish_s, expires_s), joins_s + setup.base_s / 2)
         sent_bytes = needs[Need.uplink_bytes] * handed
-        table[Row.sent_bytes, now], table[Row.unsent_bytes, now] = sent_bytes, needs[Need.uplink_bytes] - sent_bytes
-        table[Row.device_busy_s, now] = needs[Need.device_s] * runs
+        table[TableRow.sent_bytes, now], table[TableRow.unsent_bytes, now] = sent_bytes, needs[Need.uplink_bytes] - sent_bytes
+        table[TableRow.device_busy_s, now] = needs[Need.device_s] * runs
         self._to_uplink.add(self._requests.entries(index)[handed], handed_s[handed])
 
     def _admits(self, needs: np.ndarray, at_s: np.ndarray, wait_s: np.ndarray, left_s: np.ndarray, loads_s: np.ndarray) -> np.ndarray:

@@ -14,13 +14,13 @@ from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpiso
 from drlctl.envs.simulation.vectorised.job import JobRun
 from drlctl.envs.simulation.vectorised.network import Network
 from drlctl.envs.simulation.vectorised.quantities import EndedQuantities
-from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row
+from drlctl.envs.simulation.vectorised.rows import NOTHING, RequestTable, TableRow
 from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.envs.simulation.vectorised.telemetry import Telemetry
 from drlctl.runtime.messages import TauSpec
 
 
-class Ended(msgspec.Struct, frozen=True, kw_only=True):
+class EndedBatch(msgspec.Struct, frozen=True, kw_only=True):
     """Requests that ended, arrays [n] in any order."""
 
     env: np.ndarray
@@ -49,7 +49,7 @@ class EpisodeBatch:
         self._forever = np.full(num_envs, np.inf)
 
     @property
-    def requests(self) -> Requests:
+    def requests(self) -> RequestTable:
         """The table of all requests."""
         return self._network.requests
 
@@ -86,7 +86,7 @@ class EpisodeBatch:
         """The devices' observations of the present requests.  Call it once per request."""
         return self._telemetry.observe(self._info)
 
-    def decide(self, actions: np.ndarray) -> Ended:
+    def decide(self, actions: np.ndarray) -> EndedBatch:
         """Execute actions, and simulate up to the arrival of the next requests, or to the end of all after the last ones."""
         refused = self._telemetry.num_in_flight >= self.setup.max_in_flight
         self._telemetry.decided(self._network.device.decide(self.index, self._info, actions, refused, self._telemetry.loads_s))
@@ -96,17 +96,17 @@ class EpisodeBatch:
             self._info = self._episodes.info(self.index)
         until_s = self._forever if self.over else self.at_s
         self._telemetry.served(*self._network.advance(until_s))
-        done = self.requests.table[Row.end_s][self.unfinished] <= until_s[self.unfinished & self.requests.env_mask]
+        done = self.requests.table[TableRow.end_s][self.unfinished] <= until_s[self.unfinished & self.requests.env_mask]
         ended, self.unfinished = self.unfinished[done], self.unfinished[~done]
         outcomes = self._outcomes(ended)
         self._telemetry.ended(ended, outcomes.env)
         return outcomes
 
-    def _outcomes(self, ended: np.ndarray) -> Ended:
+    def _outcomes(self, ended: np.ndarray) -> EndedBatch:
         """The outcomes of these requests with their price."""
         quantities = EndedQuantities(self.setup, self.requests, ended)
         terms = self._price(quantities)
-        return Ended(
+        return EndedBatch(
             env=ended & self.requests.env_mask,
             request=self.requests.request(ended),
             cost=sum_of(terms, quantities),

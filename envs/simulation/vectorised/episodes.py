@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from drlctl.envs.simulation.vectorised.background import Background
-from drlctl.envs.simulation.vectorised.links import Pace, draw_pace
+from drlctl.envs.simulation.vectorised.links import LinkPace, draw_pace
 from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.envs.workload import draw_background, draw_requests
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
@@ -56,9 +56,9 @@ class Pool:
         self._draw_links(setup, seeds)
 
     def _draw_links(self, setup: Setup, seeds: Sequence[int]) -> None:
-        """Draw the rates of both links in both directions, and the delay of each message, [P * R, 4] in the order of Row.flights."""
+        """Draw the rates of both links in both directions, and the delay of each message, [P * R, 4] in the order of TableRow.flights."""
         ids = np.arange(self.num_requests)
-        self.paces: dict[tuple[str, str], Pace] = {}
+        self.paces: dict[tuple[str, str], LinkPace] = {}
         flights = []
         for direction in ("up", "down"):
             for link, config in (("uplink", setup.uplink), ("wan", setup.wan)):
@@ -88,7 +88,7 @@ class RunningEpisodes:
         return np.ascontiguousarray(self._pool.info.take(self._first_request + index, axis=0).T)
 
     def flights(self, index: int) -> np.ndarray:
-        """Delays of the messages of request `index`, seconds [4, N], in the order of Row.flights."""
+        """Delays of the messages of request `index`, seconds [4, N], in the order of TableRow.flights."""
         flights: np.ndarray = self._pool.flights.take(self._first_flight + index, axis=0).T
         return flights
 

@@ -15,7 +15,7 @@ import numpy as np
 from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, RateConfig, draw_trace
 
 
-class Pace(Protocol):
+class LinkPace(Protocol):
     """One direction of a link in N environments."""
 
     def select(self, episodes: np.ndarray) -> None:
@@ -41,17 +41,17 @@ class ConstantPace:
         """Do nothing, because the rate is the same in all episodes."""
 
     def bytes_by(self, at_s: np.ndarray, envs: np.ndarray) -> np.ndarray:
-        """See Pace."""
+        """See LinkPace."""
         num_bytes: np.ndarray = at_s * self._bytes_per_s
         return num_bytes
 
     def time_of(self, num_bytes: np.ndarray, envs: np.ndarray) -> np.ndarray:
-        """See Pace."""
+        """See LinkPace."""
         at_s: np.ndarray = num_bytes / self._bytes_per_s
         return at_s
 
     def rate_at(self, at_s: np.ndarray, envs: np.ndarray) -> float:
-        """See Pace."""
+        """See LinkPace."""
         return self._bytes_per_s
 
 
@@ -82,7 +82,7 @@ class TracePace:
         self.select(np.zeros(1, dtype=np.int64))
 
     def select(self, episodes: np.ndarray) -> None:
-        """See Pace."""
+        """See LinkPace."""
         self._first = episodes * self._num_cells
         self._table_first = episodes * (self._num_steps + 1)
         self._total = self._totals[episodes]
@@ -90,7 +90,7 @@ class TracePace:
         self._least_total = float(self._total.min())
 
     def bytes_by(self, at_s: np.ndarray, envs: np.ndarray) -> np.ndarray:
-        """See Pace."""
+        """See LinkPace."""
         if len(at_s) and at_s.max() >= self._period_s:
             periods = np.floor(at_s / self._period_s)
             in_all: np.ndarray = periods * self._total[envs] + self._bytes_within(at_s - periods * self._period_s, envs)
@@ -105,7 +105,7 @@ class TracePace:
         return num_bytes
 
     def time_of(self, num_bytes: np.ndarray, envs: np.ndarray) -> np.ndarray:
-        """See Pace."""
+        """See LinkPace."""
         if len(num_bytes) and num_bytes.max() >= self._least_total:
             total = self._total[envs]
             periods = np.floor(num_bytes / total)
@@ -133,12 +133,12 @@ class TracePace:
             cell[index] = first + self._after[first : first + self._num_cells].searchsorted(num_bytes[index], side="right")
 
     def rate_at(self, at_s: np.ndarray, envs: np.ndarray) -> np.ndarray:
-        """See Pace."""
+        """See LinkPace."""
         rate: np.ndarray = self._cells[self._first[envs] + (at_s / GRID_S).astype(np.int64) % self._num_cells, 1]
         return rate
 
 
-def draw_pace(config: RateConfig, seeds: Sequence[int], link: str, direction: str) -> Pace:
+def draw_pace(config: RateConfig, seeds: Sequence[int], link: str, direction: str) -> LinkPace:
     """The rates of one direction of a link, with one trace for each pooled episode."""
     if isinstance(config, ConstantRate):
         return ConstantPace(config.bytes_per_s)

@@ -21,13 +21,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.envs.simulation.vectorised.device import Device
+from drlctl.envs.simulation.vectorised.device import Devices
 from drlctl.envs.simulation.vectorised.episodes import RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import NEVER, JobRun
-from drlctl.envs.simulation.vectorised.links import Pace
+from drlctl.envs.simulation.vectorised.links import LinkPace
 from drlctl.envs.simulation.vectorised.queueing import Line
 from drlctl.envs.simulation.vectorised.radio import Radios
-from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row, Waiting
+from drlctl.envs.simulation.vectorised.rows import NOTHING, RequestTable, TableRow, WaitingList
 from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.messages import TauSpec
@@ -47,19 +47,19 @@ class Network:
 
     def __init__(self, setup: Setup, num_envs: int) -> None:
         self._setup = setup
-        self.requests = Requests(setup.scenario.workload.num_requests, num_envs)
+        self.requests = RequestTable(setup.scenario.workload.num_requests, num_envs)
         self._busy = np.zeros((7, num_envs))
         # end of the work of each resource: for links also in bytes (envs/simulation/vectorised/links.py), for the edge without the time of
         # background jobs (envs/simulation/vectorised/background.py)
         self._uplink_busy_s, self._edge_busy_s, self._wan_busy_s, self._cloud_busy_s = self._busy[:4]
         self._uplink_busy, self._wan_busy = self._busy[4:6]
-        self._to_uplink, self._to_edge, self._to_wan, self._to_cloud = self._lists = [Waiting(self.requests) for _ in range(4)]
+        self._to_uplink, self._to_edge, self._to_wan, self._to_cloud = self._lists = [WaitingList(self.requests) for _ in range(4)]
         states = setup.scenario.topology.radio_power.radio_states
         self.radios = Radios(states, self.requests, self._busy[6]) if states.has_memory else None
         if self.radios is not None:
             self._lists += [self.radios.payloads, self.radios.answers]
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
-        self.device = Device(setup, self.requests, self._to_uplink, self.job)
+        self.device = Devices(setup, self.requests, self._to_uplink, self.job)
 
     def start(self, episodes: RunningEpisodes, tau: TauSpec | None) -> None:
         """Start episodes with empty queues.  `tau` as for JobRun."""
@@ -125,25 +125,25 @@ class Network:
             return NONE_SERVED
         setup, table = self._setup, self.requests.table
         due, handed_s, line = self._line_up(due, handed_s)
-        edge_s, cloud_s, on_edge, goes_on, num_bytes, _, flight_s = table[Row.edge_s : Row.uplink_flight_s + 1].take(due, axis=1)
-        expires_s, at_s = table[Row.expires_s][due] - setup.base_s / 2, handed_s - setup.uplink_half_s
+        edge_s, cloud_s, on_edge, goes_on, num_bytes, _, flight_s = table[TableRow.edge_s : TableRow.uplink_flight_s + 1].take(due, axis=1)
+        expires_s, at_s = table[TableRow.expires_s][due] - setup.base_s / 2, handed_s - setup.uplink_half_s
         above_s = edge_s + cloud_s + 2 * setup.uplink.delay_s + 2 * setup.wan.delay_s * goes_on
         pace = self._episodes.paces["uplink", "up"]
         latest = _latest_start(pace, line.servers, at_s, num_bytes, expires_s - above_s)
         sent_s, sending_s, sent = _send(pace, line, handed_s, num_bytes, latest, self._uplink_busy, self._uplink_busy_s)
         if not sent.all():
             refused = due[~sent]
-            table[Row.unsent_bytes][refused], table[Row.sent_bytes][refused] = table[Row.sent_bytes][refused], 0.0
+            table[TableRow.unsent_bytes][refused], table[TableRow.sent_bytes][refused] = table[TableRow.sent_bytes][refused], 0.0
             self._refuse(refused, at_s[~sent])
             due, sent_s, sending_s, on_edge, flight_s, expires_s = (
                 values[sent] for values in (due, sent_s, sending_s, on_edge, flight_s, expires_s)
             )
         lands_s = sent_s + flight_s
-        table[Row.sending_s][due] = sending_s
+        table[TableRow.sending_s][due] = sending_s
         if self.radios is not None:
             self.radios.payloads.add(due, handed_s[sent])
-        table[Row.edge_expires_s][due] = expires_s + flight_s - 2 * setup.uplink.delay_s
-        table[Row.edge_end_s][due] = lands_s
+        table[TableRow.edge_expires_s][due] = expires_s + flight_s - 2 * setup.uplink.delay_s
+        table[TableRow.edge_end_s][due] = lands_s
         computes = on_edge > 0
         self._to_edge.add(due[computes], lands_s[computes])
         self._hand_to_wan(due[~computes])
@@ -154,10 +154,10 @@ class Network:
             return NONE_SERVED
         setup, table, pace = self._setup, self.requests.table, self._episodes.paces["wan", "up"]
         due, at_s, line = self._line_up(due, at_s)
-        work_s, cloud_s, _, goes_on, _, wan_bytes = table[Row.edge_s : Row.wan_bytes + 1].take(due, axis=1)
+        work_s, cloud_s, _, goes_on, _, wan_bytes = table[TableRow.edge_s : TableRow.wan_bytes + 1].take(due, axis=1)
         sending_s = pace.time_of(pace.bytes_by(at_s, line.servers) + wan_bytes, line.servers) - at_s
         above_s = sending_s + cloud_s + 2 * setup.wan.delay_s * goes_on
-        latest_s = at_s + longest_wait_s(table[Row.edge_expires_s][due] - at_s - work_s - above_s)
+        latest_s = at_s + longest_wait_s(table[TableRow.edge_expires_s][due] - at_s - work_s - above_s)
         jobs_s, alone_s = self._episodes.background.by(at_s, line.servers)
         start_s, end_s = line.serve(np.maximum(at_s, alone_s) - jobs_s, work_s, self._edge_busy_s, latest_s - jobs_s)
         start_s, end_s = start_s + jobs_s, end_s + jobs_s
@@ -165,30 +165,30 @@ class Network:
         if not served.all():
             self._refuse(due[~served], at_s[~served] + setup.uplink.delay_s)
             due, at_s, start_s, end_s, jobs_s, goes_on = (values[served] for values in (due, at_s, start_s, end_s, jobs_s, goes_on))
-        table[Row.edge_start_s][due], table[Row.edge_end_s][due], table[Row.edge_jobs_s][due] = start_s, end_s, jobs_s
+        table[TableRow.edge_start_s][due], table[TableRow.edge_end_s][due], table[TableRow.edge_jobs_s][due] = start_s, end_s, jobs_s
         ends_here = goes_on == 0
         self._hand_to_wan(due[~ends_here])
         self._answer(due[ends_here], end_s[ends_here])
         return due, at_s
 
     def _hand_to_wan(self, leaving: np.ndarray) -> None:
-        self._to_wan.add(leaving, self.requests.table[Row.edge_end_s][leaving] + self._setup.wan_half_s)
+        self._to_wan.add(leaving, self.requests.table[TableRow.edge_end_s][leaving] + self._setup.wan_half_s)
 
     def _send_on(self, due: np.ndarray, handed_s: np.ndarray) -> Served:
         if len(due) == 0:
             return NONE_SERVED
         setup, table, pace = self._setup, self.requests.table, self._episodes.paces["wan", "up"]
         due, handed_s, line = self._line_up(due, handed_s)
-        expires_s, at_s, flight_s = table[Row.edge_expires_s][due], handed_s - setup.wan_half_s, table[Row.wan_flight_s][due]
-        num_bytes, above_s = table[Row.wan_bytes][due], table[Row.cloud_s][due] + 2 * setup.wan.delay_s
+        expires_s, at_s, flight_s = table[TableRow.edge_expires_s][due], handed_s - setup.wan_half_s, table[TableRow.wan_flight_s][due]
+        num_bytes, above_s = table[TableRow.wan_bytes][due], table[TableRow.cloud_s][due] + 2 * setup.wan.delay_s
         latest = _latest_start(pace, line.servers, at_s, num_bytes, expires_s - above_s)
         sent_s, sending_s, sent = _send(pace, line, handed_s, num_bytes, latest, self._wan_busy, self._wan_busy_s)
         if not sent.all():
             self._refuse(due[~sent], at_s[~sent] + setup.uplink.delay_s)
             due, sent_s, sending_s, expires_s, flight_s = (values[sent] for values in (due, sent_s, sending_s, expires_s, flight_s))
         lands_s = sent_s + flight_s
-        table[Row.wan_sending_s][due] = sending_s
-        table[Row.cloud_expires_s][due] = expires_s + flight_s - 2 * setup.wan.delay_s
+        table[TableRow.wan_sending_s][due] = sending_s
+        table[TableRow.cloud_expires_s][due] = expires_s + flight_s - 2 * setup.wan.delay_s
         self._to_cloud.add(due, lands_s)
         return due, lands_s
 
@@ -197,21 +197,21 @@ class Network:
             return NONE_SERVED
         setup, table = self._setup, self.requests.table
         due, at_s, line = self._line_up(due, at_s)
-        work_s = table[Row.cloud_s][due]
-        latest_s = at_s + longest_wait_s(table[Row.cloud_expires_s][due] - at_s - work_s)
+        work_s = table[TableRow.cloud_s][due]
+        latest_s = at_s + longest_wait_s(table[TableRow.cloud_expires_s][due] - at_s - work_s)
         start_s, end_s = line.serve(at_s, work_s, self._cloud_busy_s, latest_s)
         served = start_s <= latest_s
         if not served.all():
             self._refuse(due[~served], at_s[~served] + setup.wan.delay_s + setup.uplink.delay_s)
             due, at_s, start_s, end_s = (values[served] for values in (due, at_s, start_s, end_s))
-        table[Row.cloud_start_s][due], table[Row.cloud_end_s][due] = start_s, end_s
-        self._answer(due, self._down("wan", due, Row.wan_return_s, end_s) + setup.wan_half_s)
+        table[TableRow.cloud_start_s][due], table[TableRow.cloud_end_s][due] = start_s, end_s
+        self._answer(due, self._down("wan", due, TableRow.wan_return_s, end_s) + setup.wan_half_s)
         return due, at_s
 
     def _refuse(self, refused: np.ndarray, at_device_s: np.ndarray) -> None:
         """End requests whose refusal is at the device at `at_device_s`."""
         table = self.requests.table
-        table[Row.end_s][refused] = np.minimum(at_device_s + self._setup.base_s / 2, table[Row.expires_s][refused])
+        table[TableRow.end_s][refused] = np.minimum(at_device_s + self._setup.base_s / 2, table[TableRow.expires_s][refused])
 
     # ------------------------------------------------------------ back to the device
 
@@ -219,12 +219,12 @@ class Network:
         """Send results to the device that are at the edge at `at_edge_s`."""
         if len(answered):
             table = self.requests.table
-            at_device_s = self._down("uplink", answered, Row.uplink_return_s, at_edge_s)
+            at_device_s = self._down("uplink", answered, TableRow.uplink_return_s, at_edge_s)
             finish_s = at_device_s + (self._setup.uplink_half_s + self._setup.base_s / 2)
-            table[Row.finish_s][answered] = finish_s
-            table[Row.end_s][answered] = np.minimum(finish_s, table[Row.expires_s][answered])
+            table[TableRow.finish_s][answered] = finish_s
+            table[TableRow.end_s][answered] = np.minimum(finish_s, table[TableRow.expires_s][answered])
             if self.radios is not None:
-                in_time = finish_s <= table[Row.expires_s][answered]
+                in_time = finish_s <= table[TableRow.expires_s][answered]
                 self.radios.answers.add(answered[in_time], at_device_s[in_time])
 
     def _down(self, link: str, answered: np.ndarray, flight_s: int, at_s: np.ndarray) -> np.ndarray:
@@ -251,14 +251,14 @@ class Network:
 NetworkState = tuple[np.ndarray, list[tuple[np.ndarray, np.ndarray]]]
 
 
-def _latest_start(pace: Pace, envs: np.ndarray, at_s: np.ndarray, num_bytes: np.ndarray, until_s: np.ndarray) -> np.ndarray:
+def _latest_start(pace: LinkPace, envs: np.ndarray, at_s: np.ndarray, num_bytes: np.ndarray, until_s: np.ndarray) -> np.ndarray:
     """Latest start, in bytes, of payloads that join a link's queue at `at_s` and must have been sent by `until_s`."""
     start_s = pace.time_of(np.maximum(pace.bytes_by(np.maximum(until_s, 0.0), envs) - num_bytes, 0.0), envs)
     return pace.bytes_by(np.maximum(at_s + longest_wait_s(start_s - at_s), 0.0), envs)
 
 
 def _send(
-    pace: Pace, line: Line, handed_s: np.ndarray, num_bytes: np.ndarray, latest: np.ndarray, busy: np.ndarray, busy_s: np.ndarray
+    pace: LinkPace, line: Line, handed_s: np.ndarray, num_bytes: np.ndarray, latest: np.ndarray, busy: np.ndarray, busy_s: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Send payloads over a link: when each is sent, how long that takes, and whether it is sent at all.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.envs.simulation.vectorised.rows import Requests, Row
+from drlctl.envs.simulation.vectorised.rows import RequestTable, TableRow
 from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.runtime.energy.model import request_energy_joules
 
@@ -12,9 +12,9 @@ from drlctl.runtime.energy.model import request_energy_joules
 class EndedQuantities:
     """The quantities of the requests in `entries`, arrays [n].  `Quantities` defines them."""
 
-    def __init__(self, setup: Setup, requests: Requests, entries: np.ndarray) -> None:
+    def __init__(self, setup: Setup, requests: RequestTable, entries: np.ndarray) -> None:
         self._setup, self._requests, self._entries = setup, requests, entries
-        columns = requests.table[Row.outcome].take(entries, axis=1)
+        columns = requests.table[TableRow.outcome].take(entries, axis=1)
         arrival_s, self._sending_s, finish_s, end_s, self._computing_s, self.uplink_bytes, self._wrong, self._exit_path = columns
         self.duration_s = end_s - arrival_s
         """Time until the outcome."""
@@ -45,12 +45,12 @@ class EndedQuantities:
         if radio.radio_states.receive_slope_watts_per_byte_per_s:
             received_bytes = self._setup.result_bytes * (self.answered & (self.uplink_bytes > 0))
         joules = request_energy_joules(compute, radio, busy_s, self.uplink_bytes, self._sending_s, received_bytes)
-        return joules + self._requests.table[Row.radio_joules][self._entries] if radio.radio_states.has_memory else joules
+        return joules + self._requests.table[TableRow.radio_joules][self._entries] if radio.radio_states.has_memory else joules
 
     @property
     def wan_bytes(self) -> np.ndarray:
         """Bytes of requests that the cloud answered in time."""
-        return self._requests.table[Row.wan_bytes][self._entries] * self.answered
+        return self._requests.table[TableRow.wan_bytes][self._entries] * self.answered
 
     @property
     def leakage(self) -> np.ndarray:

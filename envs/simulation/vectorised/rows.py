@@ -16,8 +16,8 @@ MAX_ENTRIES = 4_000_000
 NOTHING: np.ndarray = np.empty(0, dtype=np.int64)
 
 
-class Row:
-    """Row indices of `Requests.table`.  Times are seconds since the episode's start.
+class TableRow:
+    """Row indices of `RequestTable.table`.  Times are seconds since the episode's start.
 
     Rows that are read together are adjacent.
     """
@@ -39,7 +39,7 @@ class Row:
     num = 32
 
 
-class Requests:
+class RequestTable:
     """State of every request of the running episodes."""
 
     def __init__(self, num_requests: int, num_envs: int) -> None:
@@ -52,7 +52,7 @@ class Requests:
                 f"{num_requests} requests in {num_envs} environments need {size} table entries, at most {MAX_ENTRIES} are allowed;"
                 " use fewer environments or shorter episodes"
             )
-        self.table = np.zeros((Row.num, size))
+        self.table = np.zeros((TableRow.num, size))
         self._first = np.arange(num_envs)
 
     def at(self, index: int) -> slice:
@@ -69,10 +69,10 @@ class Requests:
         return entries >> self._bits
 
 
-class Waiting:
+class WaitingList:
     """A list of waiting requests, each with the time until which it waits."""
 
-    def __init__(self, requests: Requests) -> None:
+    def __init__(self, requests: RequestTable) -> None:
         self._env_mask = requests.env_mask
         self.clear()
 

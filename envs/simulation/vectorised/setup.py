@@ -65,7 +65,7 @@ class Setup:
 
 
 class Need:
-    """Rows of `Setup.needs` [Need.num, V].  The first ones are copied to Row.needs of a request at its decision."""
+    """Rows of `Setup.needs` [Need.num, V].  The first ones are copied to TableRow.needs of a request at its decision."""
 
     device_s, counts, edge_s, cloud_s, on_edge, goes_on, uplink_bytes, wan_bytes = range(8)
     on_device, leaves, local_s = range(8, 11)

@@ -15,7 +15,7 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.objective import JobProgress, OwnPrice, job_price
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.vectorised.episode_batch import Ended, EpisodeBatch
+from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch, EpisodeBatch
 from drlctl.envs.simulation.vectorised.episodes import Pool, RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import JobRun
 from drlctl.envs.simulation.vectorised.setup import Setup
@@ -36,7 +36,7 @@ class SimStep(msgspec.Struct, frozen=True, kw_only=True):
     """[N] minus the price of the requests that ended, plus `job_reward`."""
     done: np.ndarray
     """bool [N]: whether the episode ended, and a new one has begun."""
-    ended: Ended
+    ended: EndedBatch
     """The requests that ended."""
     job_reward: np.ndarray
     """[N] reward for `loss_drop`."""

@@ -17,9 +17,9 @@ from drlctl.envs.observation_batch import ROW as RAW
 from drlctl.envs.observation_batch import TREND_ROWS, RawState, trend_rows
 from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpisodes
 from drlctl.envs.simulation.vectorised.job import JobRun
-from drlctl.envs.simulation.vectorised.links import Pace
+from drlctl.envs.simulation.vectorised.links import LinkPace
 from drlctl.envs.simulation.vectorised.network import Network, Served
-from drlctl.envs.simulation.vectorised.rows import NOTHING, Requests, Row, Waiting
+from drlctl.envs.simulation.vectorised.rows import NOTHING, RequestTable, TableRow, WaitingList
 from drlctl.envs.simulation.vectorised.setup import COUNT_BITS, COUNT_MASK, Need, Setup
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.messages import Trends
@@ -48,8 +48,8 @@ class Telemetry:
         """[2, N] computing time of the unfinished requests on edge and cloud."""
         self._uplink = LinkEstimate(requests, paces["uplink", "up"], self._setup.uplink.delay_s, episodes.phase_s[0], period_s)
         self._wan = LinkEstimate(requests, paces["wan", "up"], self._setup.wan.delay_s, episodes.phase_s[1], period_s)
-        self._edge = QueueReports(requests, Row.edge_start_s, Row.edge_end_s, Row.edge_s)
-        self._cloud = QueueReports(requests, Row.cloud_start_s, Row.cloud_end_s, Row.cloud_s)
+        self._edge = QueueReports(requests, TableRow.edge_start_s, TableRow.edge_end_s, TableRow.edge_s)
+        self._cloud = QueueReports(requests, TableRow.cloud_start_s, TableRow.cloud_end_s, TableRow.cloud_s)
 
     @property
     def num_in_flight(self) -> np.ndarray:
@@ -75,11 +75,11 @@ class Telemetry:
     def ended(self, ended: np.ndarray, envs: np.ndarray) -> None:
         """Remove requests that ended."""
         table, num_envs = self._network.requests.table, self._num_envs
-        self._counts -= np.bincount(envs, table[Row.counts][ended], num_envs)
-        self.loads_s[0] -= np.bincount(envs, table[Row.edge_s][ended], num_envs)
-        self.loads_s[1] -= np.bincount(envs, table[Row.cloud_s][ended], num_envs)
-        self._uplink.outstanding_bytes -= np.bincount(envs, table[Row.unsent_bytes][ended], num_envs)
-        self._wan.outstanding_bytes -= np.bincount(envs, table[Row.wan_bytes][ended], num_envs)
+        self._counts -= np.bincount(envs, table[TableRow.counts][ended], num_envs)
+        self.loads_s[0] -= np.bincount(envs, table[TableRow.edge_s][ended], num_envs)
+        self.loads_s[1] -= np.bincount(envs, table[TableRow.cloud_s][ended], num_envs)
+        self._uplink.outstanding_bytes -= np.bincount(envs, table[TableRow.unsent_bytes][ended], num_envs)
+        self._wan.outstanding_bytes -= np.bincount(envs, table[TableRow.wan_bytes][ended], num_envs)
 
     # ------------------------------------------------------------ observations
 
@@ -87,8 +87,8 @@ class Telemetry:
         """The observations at the arrival of requests with these data (see RunningEpisodes.info)."""
         now_s, edge_s, cloud_s = info[RequestInfo.arrival_s], info[RequestInfo.edge_seen_s], info[RequestInfo.cloud_seen_s]
         uplink, wan = self._uplink, self._wan
-        uplink.acknowledge_until(now_s, Row.uplink_bytes, Row.sending_s, acknowledge=True, job=self._network.job)
-        wan.acknowledge_until(edge_s, Row.wan_bytes, Row.wan_sending_s, acknowledge=False)
+        uplink.acknowledge_until(now_s, TableRow.uplink_bytes, TableRow.sending_s, acknowledge=True, job=self._network.job)
+        wan.acknowledge_until(edge_s, TableRow.wan_bytes, TableRow.wan_sending_s, acknowledge=False)
         edge_s, cloud_s = np.maximum(edge_s, uplink.landed_s), np.maximum(cloud_s, wan.landed_s)
         raw = self._blank.copy()
         np.maximum(self._network.device.busy_s - now_s, 0.0, out=raw[RAW["device_backlog_s"]])
@@ -134,7 +134,7 @@ class Telemetry:
 class LinkEstimate:
     """The sender's estimate of a link, [N]."""
 
-    def __init__(self, requests: Requests, pace: Pace, delay_s: float, phase_s: np.ndarray, period_s: float) -> None:
+    def __init__(self, requests: RequestTable, pace: LinkPace, delay_s: float, phase_s: np.ndarray, period_s: float) -> None:
         self._requests, self._pace, self._delay_s, self._phase_s, self._period_s = requests, pace, delay_s, phase_s, period_s
         num_envs = requests.num_envs
         self.rate_bytes_per_s = np.zeros(num_envs) + pace.rate_at(np.zeros(num_envs), np.arange(num_envs))
@@ -142,7 +142,7 @@ class LinkEstimate:
         self.landed_s = np.full(num_envs, -np.inf)
         """When the last acknowledged request arrived.  Its acknowledgement reported the receiver's queue at that time."""
         self.outstanding_bytes = np.zeros(num_envs)
-        self.unacknowledged = Waiting(requests)
+        self.unacknowledged = WaitingList(requests)
         """Payloads without an acknowledgement, with their arrival times."""
 
     def acknowledge_until(self, now_s: np.ndarray, num_bytes: int, sending_s: int, *, acknowledge: bool, job: JobRun | None = None) -> None:
@@ -173,8 +173,8 @@ class LinkEstimate:
         table, overdue_s = self._requests.table, np.zeros(len(now_s))
         entries = self.unacknowledged.entries[::-1]  # so that the oldest of each environment is assigned last
         envs = entries & self._requests.env_mask
-        from_s = np.maximum(table[Row.handed_s][entries] + 2 * self._delay_s, self.measured_at_s[envs])
-        overdue_s[envs] = np.maximum(now_s[envs] - from_s - table[Row.uplink_bytes][entries] / self.rate_bytes_per_s[envs], 0.0)
+        from_s = np.maximum(table[TableRow.handed_s][entries] + 2 * self._delay_s, self.measured_at_s[envs])
+        overdue_s[envs] = np.maximum(now_s[envs] - from_s - table[TableRow.uplink_bytes][entries] / self.rate_bytes_per_s[envs], 0.0)
         return overdue_s if job is None else overdue_s * (job.outstanding_bytes(now_s) == 0)
 
     def _use_measurements(self, measured_at_s: np.ndarray, rate_bytes_per_s: np.ndarray) -> None:
@@ -195,13 +195,13 @@ class LinkEstimate:
 class QueueReports:
     """A node's queue as its reports describe it, [N]."""
 
-    def __init__(self, requests: Requests, start_s: int, end_s: int, work_s: int) -> None:
+    def __init__(self, requests: RequestTable, start_s: int, end_s: int, work_s: int) -> None:
         """`start_s`, `end_s` and `work_s`: rows of the table."""
         self._requests, self._start_s, self._end_s, self._work_s = requests, start_s, end_s, work_s
         self._busy_s = np.full(requests.num_envs, -np.inf)
         self._present = NOTHING
         self._nobody = np.zeros(requests.num_envs)
-        self.unreported = Waiting(requests)
+        self.unreported = WaitingList(requests)
         """Requests that no report contains yet, with their arrival times at the node."""
 
     def observe(
@@ -234,7 +234,7 @@ class QueueReports:
     def _add_reported(self, reported: np.ndarray) -> None:
         table = self._requests.table
         ends_s = table[self._end_s][reported]
-        before_s = table[Row.edge_jobs_s][reported] if self._end_s == Row.edge_end_s else 0.0
+        before_s = table[TableRow.edge_jobs_s][reported] if self._end_s == TableRow.edge_end_s else 0.0
         self._busy_s[reported & self._requests.env_mask] = ends_s - before_s  # of several in one environment the last counts
 
 

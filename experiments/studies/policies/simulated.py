@@ -23,7 +23,7 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_vectorised
-from drlctl.envs.simulation.vectorised.episode_batch import Ended
+from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
 from drlctl.experiments.running.make_records import Annotator, RecordSources
@@ -142,7 +142,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], po
     return Results(seeds=tuple(seeds), columns=dict(columns))
 
 
-def _values_of(ended: Ended) -> dict[str, FloatArray]:
+def _values_of(ended: EndedBatch) -> dict[str, FloatArray]:
     assert ended.quantities is not None
     quantities = {name: getattr(ended.quantities, name) for name in QUANTITIES}
     terms = {term_column(term): values for term, values in ended.terms.items()}

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from drlctl.envs.cost.comparison import Comparison
+from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.messages import Decided, DeviceReport, LinkView, NodeTelemetry, Observation
 from drlctl.serving.controller.page.explanation import explain
@@ -36,8 +36,8 @@ def test_a_link_is_compared_with_the_nearest_rate_of_its_training(rate: float, t
 def test_the_cost_of_a_request_uses_the_expected_error() -> None:
     ended, model = replace(supervised()[1].run(0.25)[0], latency_s=0.05, energy_joules=0.1), true_model()
     error = model.expected_error[model.find(ended.decision)]
-    assert Comparison(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
-    assert Comparison(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
+    assert RequestComparer(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
+    assert RequestComparer(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
 
 
 def test_small_and_short_changes_are_no_drift() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.envs.simulation.calibration import NUM_ATTEMPTS, Residuals, calibrate, calibration_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.system import Step
+from drlctl.envs.system import SystemStep
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Overheads
@@ -24,13 +24,13 @@ class Host:
         self._systems = [EventSystem(light, msgspec.structs.replace(profile, overheads=each), split="test") for each in overheads]
         self.num_played = 0
 
-    def reset(self, seed: int) -> Step:
+    def reset(self, seed: int) -> SystemStep:
         """See System."""
         self._system = self._systems[min(self.num_played, len(self._systems) - 1)]
         self.num_played += 1
         return self._system.reset(seed)
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """See System."""
         return self._system.execute(decision)
 

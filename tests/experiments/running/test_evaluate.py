@@ -14,7 +14,7 @@ import pytest
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.system import Step
+from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import draw_requests
 from drlctl.experiments.results.records import RecordWriter, by_policy, read_records
 from drlctl.experiments.running.evaluate import Evaluation, evaluate, for_evaluation, schedule
@@ -83,7 +83,7 @@ class Device(QueueSystem):
         super().__init__(SCENARIO)
         self.other_devices, self._together = tuple(other_devices), together
 
-    def reset(self, seed: int, controller: str | None = None) -> Step:
+    def reset(self, seed: int, controller: str | None = None) -> SystemStep:
         self._together.wait(timeout=10.0)
         return super().reset(seed, controller)
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from drlctl.agents.policy import NoDecision
-from drlctl.envs.system import Step
+from drlctl.envs.system import SystemStep
 from drlctl.experiments.running.rollout import RemotePolicy, run_episode
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision
@@ -73,11 +73,11 @@ def test_a_system_without_a_device_cannot_host() -> None:
     class Plain:
         """Only what `System` asks for."""
 
-        def reset(self, seed: int) -> Step:
+        def reset(self, seed: int) -> SystemStep:
             """Do nothing."""
-            return Step(observation=None, outcomes=())
+            return SystemStep(observation=None, outcomes=())
 
-        def execute(self, decision: Decision) -> Step:
+        def execute(self, decision: Decision) -> SystemStep:
             """Never called."""
             raise AssertionError
 
@@ -91,7 +91,7 @@ def test_a_system_without_a_device_cannot_host() -> None:
 class Twice(QueueSystem):
     """A system that reports an outcome twice."""
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Add the previous outcomes to the next step's."""
         step = super().execute(decision)
         step = msgspec.structs.replace(step, outcomes=(*step.outcomes, *getattr(self, "_before", ())))
@@ -102,10 +102,10 @@ class Twice(QueueSystem):
 class Forgetful(QueueSystem):
     """A system without the last outcomes."""
 
-    def execute(self, decision: Decision) -> Step:
+    def execute(self, decision: Decision) -> SystemStep:
         """Remove the outcomes of the last step."""
         step = super().execute(decision)
-        return step if step.observation is not None else Step(observation=None, outcomes=())
+        return step if step.observation is not None else SystemStep(observation=None, outcomes=())
 
 
 @pytest.mark.parametrize(("system", "complaint"), [(Twice, "ended twice"), (Forgetful, "expected 60")])

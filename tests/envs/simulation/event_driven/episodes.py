@@ -10,7 +10,7 @@ import msgspec
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
-from drlctl.envs.simulation.event_driven.episode import Episode
+from drlctl.envs.simulation.event_driven.episode import EventEpisode
 from drlctl.envs.system import JobReport
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.artifacts.examples import Examples
@@ -38,7 +38,7 @@ def run_episode(
     scenario: Scenario, profile: Profile, seed: int, chosen: Sequence[Decision], examples: Examples | None = None
 ) -> EpisodeResult:
     """Run an episode in which request k is decided as `chosen[k]`."""
-    episode = Episode(SimulationConstants(scenario, profile, "validation", examples), seed)
+    episode = EventEpisode(SimulationConstants(scenario, profile, "validation", examples), seed)
     observations = []
     while (ask := episode.next_request()) is not None:
         observations.append(ask.observation)

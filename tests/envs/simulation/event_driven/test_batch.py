@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.model import valid_decisions
+from drlctl.envs.objective import cost
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.inference.batching import BatchingConfig
-from tests.envs.observations import cost
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import steady, with_tier
 

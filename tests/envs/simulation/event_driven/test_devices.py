@@ -32,7 +32,7 @@ def scenario_of(num_devices: int, num_requests: int = 80, **topology: object) ->
 
 def run_on_edge(system: EventSystem, seed: int, beside: Decision) -> list[Outcome]:
     """Run an episode in which the observed device sends everything to the edge, and the others decide as `beside`."""
-    system.decide_for_others(Static("others", beside))
+    system.decide_for_others(lambda _: beside)
     step = system.reset(seed)
     outcomes = list(step.outcomes)
     while step.observation is not None:

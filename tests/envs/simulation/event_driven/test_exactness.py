@@ -10,6 +10,7 @@ import pytest
 
 from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
+from drlctl.envs.objective import cost
 from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
 from drlctl.envs.scenario import Scenario, Techniques
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
@@ -19,7 +20,6 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
-from tests.envs.observations import cost
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, with_difficulty, with_files
 from tests.envs.simulation.event_driven.episodes import run_episode, with_free_results, without_overheads
 from tests.envs.simulation.vectorised.test_job import JOB, LONG, SHORT, constant, varying

@@ -9,7 +9,7 @@ from gymnasium.utils.env_checker import check_env
 
 from drlctl.envs.cost.model import build_cost_model, valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.objective import TRAINING_TERM, Objective
+from drlctl.envs.objective import TRAINING_TERM, Objective, cost
 from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
@@ -22,7 +22,7 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Outcome
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
-from tests.envs.observations import cost, job_view
+from tests.envs.observations import job_view
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 from tests.envs.simulation.vectorised.test_job import JOB

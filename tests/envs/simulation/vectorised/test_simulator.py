@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.model import valid_decisions
-from drlctl.envs.objective import Objective
+from drlctl.envs.objective import Objective, cost
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -23,7 +23,6 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import CellularRate
 from tests.envs.busy import busy_scenario
-from tests.envs.observations import cost
 from tests.envs.profiles import (
     DIFFICULTY_TARGETS,
     NUM_EXAMPLES,
