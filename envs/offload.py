@@ -145,7 +145,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._step = step
         self._last = (None, ())
         self._show()
-        return self._encode(step), {"request_id": step.observation.request_id, "observation": step.observation}
+        return self._encode(step.observation), {"request_id": step.observation.request_id, "observation": step.observation}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
         """Decide the observed request and wait for the next one.  The class describes the returned values."""
@@ -167,7 +167,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._success(), "observation": step.observation}
         self._last = (decision, outcomes)
         self._show()
-        observation = self._observation() if step.observation is None else self._encode(step)
+        observation = self._observation() if step.observation is None else self._encode(step.observation)
         return observation, sum(terms.values()), step.observation is None, False, info
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
@@ -195,11 +195,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self._renderer is not None:
             self._renderer.close()
 
-    def _encode(self, step: SystemStep) -> FeatureDict:
-        if step.observation is not None:
-            raw = RawState.from_observation(step.observation)
-            self._features = self._encoder.encode(raw)
-            self._seen = self._view(raw, self._features)
+    def _encode(self, observation: Observation) -> FeatureDict:
+        raw = RawState.from_observation(observation)
+        self._features = self._encoder.encode(raw)
+        self._seen = self._view(raw, self._features)
         return self._observation()
 
     def _observation(self) -> FeatureDict:

@@ -9,6 +9,9 @@ import msgspec
 
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
+PREPARE_S = 0.5
+"""Time between the order to start an episode and its time zero.  It is longer than the probes of the links take."""
+
 
 class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a decision: the next request, and the outcomes since the last decision."""

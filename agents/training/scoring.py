@@ -249,16 +249,12 @@ class CandidateScoringPolicy(ActorCriticPolicy):
     def _distribution(self, features: ObsTensors) -> Distribution:
         return cast(CategoricalDistribution, self.action_dist).proba_distribution(action_logits=self.scorer(features))
 
-    def _get_constructor_parameters(self) -> dict[str, Any]:
-        return super()._get_constructor_parameters() | {"scoring": self.scoring}
-
 
 class ScoringQNetwork(QNetwork):
     """Q(s, k) = value(s) + kappa * (net(s, candidate_k) - sqrt(prior_cost_k)) for allowed candidates."""
 
     def __init__(self, observation_space: spaces.Dict, action_space: spaces.Discrete, scoring: ScoringConfig, **kwargs: Any) -> None:
         super().__init__(observation_space, action_space, **kwargs)
-        self.scoring = scoring
         shape = scoring.shape(observation_space)
         self.q_net = nn.Sequential()  # the plain MLP of the base class is not used
         self.scorer = CandidateScorer(shape, scoring.kappa)
@@ -270,9 +266,6 @@ class ScoringQNetwork(QNetwork):
         features = cast(ObsTensors, self.extract_features(obs, self.features_extractor))
         scores: Tensor = self.scorer(features)
         return torch.where(features["mask"] == 0, scores, scores + self.value(features))
-
-    def _get_constructor_parameters(self) -> dict[str, Any]:
-        return super()._get_constructor_parameters() | {"scoring": self.scoring}
 
 
 class CandidateScoringDQNPolicy(DQNPolicy):
@@ -295,6 +288,3 @@ class CandidateScoringDQNPolicy(DQNPolicy):
         """Make the online or the target network."""
         arguments = self._update_features_extractor(self.net_args, features_extractor=None)
         return ScoringQNetwork(scoring=self.scoring, **arguments).to(self.device)
-
-    def _get_constructor_parameters(self) -> dict[str, Any]:
-        return super()._get_constructor_parameters() | {"scoring": self.scoring}

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.profiling.profile import CodecProfile, Profile, read_bits
+from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -69,21 +69,6 @@ def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -
     return right
 
 
-def codec_seconds(profile: Profile, decision: Decision, exit: int, split: str) -> tuple[float, float, float]:
-    """Seconds of encoding and decoding on device, edge and cloud, for requests that leave at `exit`.
-
-    Picture files have the mean size of the split's files.
-    """
-    end = profile.exit_ends[exit]
-    p, q = (min(cut, end) for cut in decision.cuts)
-    seconds = list(_codec_s(profile.variants[decision.variant].codecs.get(decision.codec), p, q, end))
-    if profile.files is not None:
-        tier = decoding_tier(decision)
-        fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
-        seconds[tier] += fixed_s + per_byte_s * profile.files.mean_bytes(split)
-    return seconds[0], seconds[1], seconds[2]
-
-
 def decoding_tier(decision: Decision) -> int:
     """Index of the tier that decodes a picture file: the first one that computes, or the device if it encodes the picture anew.
 
@@ -104,7 +89,7 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
     for head in range(exit + 1) if decision.early_exit else [exit]:
         tier = _tier_of_head(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
-    for tier, codec_s in enumerate(codec_seconds(profile, decision, exit, split)):
+    for tier, codec_s in enumerate(_codec_s(profile, decision, p, q, end, split)):
         seconds[tier] += codec_s
     used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]  # encoding alone counts too
     return ExitPath(
@@ -126,15 +111,21 @@ def _tier_of_head(bounds: tuple[int, int, int, int], end: int) -> int:
     return next(index for index in range(len(TIERS)) if bounds[index] < end <= bounds[index + 1])
 
 
-def _codec_s(codec: CodecProfile | None, p: int, q: int, end: int) -> tuple[float, float, float]:
-    """Seconds of encoding and decoding on each tier.  An edge that runs no stages forwards the payload without decoding it."""
-    if codec is None or p == end:
-        return 0.0, 0.0, 0.0
-    device_s = codec.encode_s["device"][p]
-    edge_s = codec.decode_s["edge"][p] if p < q else 0.0
-    if q == end:
-        return device_s, edge_s, 0.0
-    return device_s, edge_s + (codec.encode_s["edge"][q] if p < q else 0.0), codec.decode_s["cloud"][q]
+def _codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, split: str) -> list[float]:
+    """Seconds of encoding and decoding on each tier.  Picture files have the mean size of the split's files."""
+    seconds = [0.0, 0.0, 0.0]
+    codec = profile.variants[decision.variant].codecs.get(decision.codec)
+    if codec is not None and p < end:
+        seconds[0] = codec.encode_s["device"][p]
+        if p < q:  # an edge that runs no stages forwards the payload without decoding it
+            seconds[1] = codec.decode_s["edge"][p] + (codec.encode_s["edge"][q] if q < end else 0.0)
+        if q < end:
+            seconds[2] = codec.decode_s["cloud"][q]
+    if profile.files is not None:
+        tier = decoding_tier(decision)
+        fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
+        seconds[tier] += fixed_s + per_byte_s * profile.files.mean_bytes(split)
+    return seconds
 
 
 def _bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:

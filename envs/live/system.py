@@ -20,7 +20,7 @@ import numpy as np
 from drlctl.envs.inputs import perturbed_picture
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.system import JobReport, SystemStep
+from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
 from drlctl.envs.workload import BackgroundConfig, background_decision, background_work, draw_background, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
@@ -52,8 +52,6 @@ from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 
-PREPARE_S = 0.5
-"""Time between the order to start an episode and its time zero.  It is longer than the probes of the links take."""
 ANSWER_S = 5.0
 """Time after a deadline within which an outcome must arrive, else the system has failed."""
 DRAIN_S = 60.0

@@ -8,12 +8,11 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
+from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import draw_requests
 from drlctl.runtime.messages import Decided, Decision, Observation, StartEpisode, Submit
 from drlctl.runtime.protocol.events import Send
 
-PREPARE_S = 0.5
-"""Time between the order to start an episode and its time zero, as in envs/live/system.py."""
 CONTROLLER = b"the simulator"
 _DEVICE_SALT = 14
 
@@ -54,7 +53,8 @@ class DeviceClient:
             stream=workload.inputs.stream,
             with_output=not self._constants.profile.classes,
         )
-        self.device.receive("down", b"client", submit, self._constants.raw_payload(self.inputs[request_id]))
+        payload = self._constants.payloads.make(self.inputs[request_id], next(iter(self._constants.profile.variants)), 0)
+        self.device.receive("down", b"client", submit, payload)
 
 
 class OtherClient(DeviceClient):

@@ -13,7 +13,7 @@ from drlctl.envs.cost.training_job import training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.manifests import TierManifest, tier_manifests
-from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload, SimulatedPayloads
+from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
 from drlctl.envs.simulation.vectorised.setup import link_in_force
 from drlctl.envs.workload import background_decision
@@ -67,14 +67,6 @@ class SimulationConstants:
     def difficulty_of(self, example: int) -> tuple[float, ...]:
         """The predicted difficulty of an example; empty without difficulty prediction."""
         return self._difficulty[example] if self._difficulty else ()
-
-    def raw_payload(self, simulated_input: SimulatedInput) -> SimulatedPayload:
-        """The payload in which a client sends an input."""
-        return self.payloads.make(simulated_input, next(iter(self.profile.variants)), 0)
-
-    def background_payload(self, simulated_input: SimulatedInput) -> SimulatedPayload:
-        """The payload of a background job, which is never a picture file."""
-        return self.payloads.make(simulated_input, self.background.variant, 0, as_tensors=True)
 
     def _predict_difficulty(self) -> list[tuple[float, ...]]:
         """The predicted difficulty of all examples; empty without difficulty prediction."""

@@ -13,13 +13,14 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.simulation.event_driven.client import PREPARE_S, DeviceClient, OtherClient
+from drlctl.envs.simulation.event_driven.client import DeviceClient, OtherClient
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import simulated_nodes
+from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import background_work, draw_background
 from drlctl.runtime.messages import Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -136,7 +137,8 @@ class EventEpisode:
         constants, decision = self._constants, self._constants.background
         work = background_work(constants.scenario.background, decision, index)
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
-        self.nodes["edge"].receive("down", BACKGROUND_PEER, work, constants.background_payload(simulated_input))
+        payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
+        self.nodes["edge"].receive("down", BACKGROUND_PEER, work, payload)
 
     # ------------------------------------------------------------ messages from the device
 

@@ -73,7 +73,7 @@ class Devices:
         self._to_uplink.add(self._requests.entries(index)[handed], handed_s[handed])
 
     def _admits(self, needs: np.ndarray, at_s: np.ndarray, wait_s: np.ndarray, left_s: np.ndarray, loads_s: np.ndarray) -> np.ndarray:
-        """Whether the device tries each request, as in runtime/node/device/machine.py."""
+        """Whether the device tries each request, as in runtime/node/device/observer.py."""
         setup, pace, edge_s, cloud_s = self._setup, self._episodes.paces["uplink", "up"], needs[Need.edge_s], needs[Need.cloud_s]
         envs = np.arange(self._requests.num_envs)
         sending_s = pace.time_of(pace.bytes_by(at_s, envs) + needs[Need.uplink_bytes], envs) - at_s

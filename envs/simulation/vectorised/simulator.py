@@ -100,7 +100,8 @@ class VectorSim:
         if tau_rows is not None:
             self._decide_taus(tau_rows)
         ended = self._batch.decide(np.asarray(actions, dtype=np.int64))
-        over, loss_drop = self._batch.over, self._loss_drop()
+        over = self._batch.over
+        loss_drop = np.zeros(self.num_envs) if self.job is None else self.job.take_loss_drop()
         job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             self._batch.start(RunningEpisodes(self._pool, *self._rng.integers(self._pool.num, size=(2, self.num_envs))), self._tau)
@@ -119,10 +120,6 @@ class VectorSim:
             raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
         due = job.observe(self.at_s)[JOB_ROW["tau_due"]] > 0
         job.decide(np.array(traits.taus)[np.asarray(rows, dtype=np.int64)], due, self.at_s)
-
-    def _loss_drop(self) -> np.ndarray:
-        job = self._batch.job
-        return np.zeros(self.num_envs) if job is None else job.take_loss_drop()
 
     @property
     def job(self) -> JobRun | None:

@@ -14,7 +14,6 @@ from stable_baselines3.common.base_class import BaseAlgorithm
 from drlctl.agents.learned.network import MASKED_LOGIT
 from drlctl.agents.training.algorithms import ExploringDQN, make_dqn, make_ppo, scorer_of
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
-from drlctl.agents.training.scoring import CandidateScoringDQNPolicy, CandidateScoringPolicy
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.offload import FeatureDict
 from tests.agents import shared_queue
@@ -58,16 +57,6 @@ def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> Non
     np.testing.assert_array_equal(agent.predict(features, deterministic=True)[0], loaded.predict(features, deterministic=True)[0])
     for name, array in scorer_of(agent).arrays().items():
         np.testing.assert_array_equal(array, scorer_of(loaded).arrays()[name])
-
-
-def test_a_policy_alone_can_be_saved_too(make: MakeAgent, tmp_path: Path) -> None:
-    """A policy can be saved and loaded without its agent."""
-    policy = make().policy
-    policy.save(tmp_path / "policy.pth")
-    kind = CandidateScoringPolicy if isinstance(policy, CandidateScoringPolicy) else CandidateScoringDQNPolicy
-    loaded = kind.load(tmp_path / "policy.pth", device="cpu")
-    features = shared_queue.features(BACKLOGS)
-    np.testing.assert_array_equal(policy.predict(features, deterministic=True)[0], loaded.predict(features, deterministic=True)[0])
 
 
 def test_masked_candidates_are_never_taken(make: MakeAgent) -> None:

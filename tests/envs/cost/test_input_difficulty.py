@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.envs.cost.catalogue import build_catalogue, sample_states
+from drlctl.envs.cost.catalogue import build_catalogue, regret, sample_states
 from drlctl.envs.cost.input_difficulty import error_given
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
@@ -159,7 +159,7 @@ def test_the_catalogue_covers_easy_and_hard_inputs() -> None:
     assert raw.difficulty[0].min() < ON.difficulty[0].error < raw.difficulty[0].max() < 1
     catalogue = build_catalogue(ON, samples=500)
     assert {decision.exit for decision in catalogue.decisions} == {0, 1, 2}
-    assert catalogue.regret_mean < 0.02
+    assert regret(ON, [ON.find(decision) for decision in catalogue.decisions], 500, seed=1_000_003)[0] < 0.02
 
 
 # ---------------------------------------------------------------- data
