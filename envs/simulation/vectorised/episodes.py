@@ -106,7 +106,7 @@ def _last_sample(now_s: np.ndarray, phase_s: np.ndarray, period_s: float, delay_
 def smoothed_rate(arrival_s: np.ndarray) -> np.ndarray:
     """The device's estimate of its arrival rate directly after each arrival: [P, R] -> [P, R].
 
-    rate <- rate * exp(-gap / T) + 1 / T at each arrival, as in runtime/protocol/reports/trends.py.
+    rate <- rate * exp(-gap / T) + 1 / T at each arrival, as in runtime/node/device/observer.py.
     """
     keep = np.exp(-np.diff(arrival_s, axis=1) / ARRIVAL_SMOOTHING_S)
     rate = np.empty_like(arrival_s)
