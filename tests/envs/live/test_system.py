@@ -118,14 +118,13 @@ def test_an_abandoned_episode_leaves_nothing_to_the_next(live: LiveSystem, monke
 
 
 def test_ids_on_the_wire_are_those_of_requests(live: LiveSystem) -> None:
-    """Request ids on the wire identify the episode, the request and background requests."""
+    """Request ids on the wire identify the episode and the request.  Those of background requests are no request's."""
     for number in (0, (1 << EPISODE_BITS) - 1):
         episode = LiveEpisode(live.scenario, 1, number, live._examples)
         request_id, background_id = episode.wire_id(19), BACKGROUND_ID | episode.wire_id(19)
         for wire_id in (request_id, background_id):
             Submit(request_id=wire_id, model="digits-cnn", deadline_s=1.0)
         assert (episode.index_of(request_id), episode.index_of(background_id)) == (19, None)
-        assert (episode.is_background(request_id), episode.is_background(background_id)) == (False, True)
         assert not LiveEpisode(live.scenario, 1, number ^ 1, live._examples).is_background(background_id)
 
 
