@@ -185,7 +185,8 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     """For 1,892 decisions of a deep model, 64 members have a mean regret of at most 0.5 %."""
     profile = make_deep_profile(42)
     assert len(valid_decisions(profile)) == 1892
-    catalogue = build_catalogue(build_cost_model(profile, make_fixed_scenario()), samples=2000)
+    model = build_cost_model(profile, make_fixed_scenario())
+    catalogue = build_catalogue(model, samples=2000)
     assert len(catalogue.decisions) <= MAX_DECISIONS
-    assert catalogue.regret_mean <= 0.005
-    assert catalogue.num_valid == 1892
+    assert regret(model, [model.find(one) for one in catalogue.decisions], 2000, seed=1_000_003)[0] <= 0.005
+    assert model.num_decisions == 1892

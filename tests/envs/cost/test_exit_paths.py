@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.catalogue import build_catalogue, regret
 from drlctl.envs.cost.exit_paths import FACTS, exit_paths_of, right_answers
 from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
 from drlctl.envs.cost.predictor import Predictor
@@ -135,7 +135,7 @@ def test_the_catalogue_covers_techniques(model: CostModel) -> None:
     """With codecs and early exits, 64 members have a mean regret of at most 0.5 %."""
     catalogue = build_catalogue(model, samples=4000)
     assert len(catalogue.decisions) <= 64
-    assert catalogue.regret_mean <= 0.005
+    assert regret(model, [model.find(one) for one in catalogue.decisions], 4000, seed=1_000_003)[0] <= 0.005
     assert {one.codec for one in catalogue.decisions} > {"identity"}
     assert any(one.early_exit for one in catalogue.decisions)
 

@@ -125,7 +125,7 @@ def test_ids_on_the_wire_are_those_of_requests(live: LiveSystem) -> None:
         for wire_id in (request_id, background_id):
             Submit(request_id=wire_id, model="digits-cnn", deadline_s=1.0)
         assert (episode.index_of(request_id), episode.index_of(background_id)) == (19, None)
-        assert not LiveEpisode(live.scenario, 1, number ^ 1, live._examples).is_background(background_id)
+        assert LiveEpisode(live.scenario, 1, number ^ 1, live._examples).index_of(request_id) is None
 
 
 def test_deciding_without_a_request_is_an_error(live: LiveSystem) -> None:
