@@ -39,6 +39,12 @@ def test_every_example_is_tested() -> None:
     assert untested == []
 
 
+def test_the_loop_of_the_readme(capsys: pytest.CaptureFixture[str]) -> None:
+    code = (ROOT / "README.md").read_text(encoding="utf-8").partition("```python\n")[2].partition("```")[0]
+    exec(code, {})
+    assert capsys.readouterr().out.startswith("cost of the episode: ")
+
+
 def test_gym_loop() -> None:
     """One episode of 300 requests."""
     assert "decisions, mean cost" in run_example("gym_loop")

@@ -33,8 +33,7 @@ class Section(NamedTuple):
 
 INTRODUCTION = """\
 The names that this page writes as `drlctl.NAME` are the public API. The others are types that you receive, or functions that Gymnasium
-calls.
-The modules below `drlctl` may change with any version."""
+calls. The modules below `drlctl` may change with any version."""
 
 SECTIONS = (
     Section(
