@@ -22,6 +22,8 @@ from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
+NUM_EPISODES = 200
+
 
 def command(
     scenario: Annotated[
@@ -52,7 +54,7 @@ def command(
     ] = None,
     insecure: InsecureOption = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
-    episodes: Annotated[int, typer.Option(min=2, help="With --simulated: number of episodes.")] = 200,
+    episodes: Annotated[int | None, typer.Option(min=2, help=f"With --simulated: number of episodes [default: {NUM_EPISODES}].")] = None,
     ray: RayOption = "",
     policy: Annotated[
         list[str] | None,
@@ -91,6 +93,8 @@ def command(
         raise typer.BadParameter("--simulated uses no nodes; give only one of both", param_hint="--address")
     if simulated and seeds:
         raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
+    if not simulated and (episodes or ray):
+        raise typer.BadParameter("--episodes and --ray need --simulated; a live evaluation has one episode for each of --seeds")
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
@@ -138,7 +142,7 @@ def command(
                 bundles=bundles,
                 names=names,
                 reference=reference,
-                num_episodes=episodes,
+                num_episodes=episodes or NUM_EPISODES,
                 root=shared or out,
                 name=None if shared else name,
                 ray=ray,

@@ -221,6 +221,13 @@ def test_an_evaluation_says_what_is_not_simulated(tmp_path: Path, run_here: RunH
     assert "not modelled by the simulator: techniques.codecs" in output
 
 
+@pytest.mark.parametrize("option", ["--episodes=5", "--ray=auto"])
+def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(option: str, run_here: RunHere) -> None:
+    done = run_here("evaluate", option)
+    assert done.returncode == 2
+    assert "need --simulated" in done.stderr
+
+
 def test_doctor_as_json() -> None:
     """`doctor --json` lists all checks, and its exit code is 1 if one fails."""
     done = run_cli("doctor", "--json")
@@ -248,7 +255,7 @@ def test_doctor_counts_builds_of_a_model(digits_model: Path, tmp_path: Path) -> 
 
 def test_version() -> None:
     """`--version` prints the version only."""
-    assert re.fullmatch(r"\d+\.\d+\.\d+\n", run_cli("--version").stdout)
+    assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev0(\+g[0-9a-f]{8})?)?\n", run_cli("--version").stdout)
 
 
 def test_debug_shows_where_it_happened(tmp_path: Path) -> None:
