@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTable
-from drlctl.runtime.profiling.tables.cells import TableRow, read_rows
+from drlctl.runtime.profiling.tables.cells import TableRow, read_rows, to_number
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
 from drlctl.runtime.profiling.tables.own_form import input_of, of_model, read_own_form, tier_of
@@ -97,6 +97,8 @@ def _read_portend(rows: list[TableRow], config: TableConfig) -> list[BlockMeasur
         tier = tier_of(row["instance"], config, row.place)
         if tier is not None and row["partition_start"] == "1" and row["cores"] in ("", "1core"):
             times = [row.number(column) / 1e3 for column in ("latency_1", "latency_2", "latency_3") if row[column]]
+            if not times:
+                raise InvalidTable(f"{row.place}: expected a time in latency_1, latency_2 or latency_3, got none")
             from_first[tier, int(row.number("partition_end"))] = row.place, sorted(times)[len(times) // 2]
     measured = [input_of(rows[0], sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
@@ -128,10 +130,10 @@ def _portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
     The table has the confident answers of each exit alone.  So exits are assumed to be right where the exits before them were.
     """
     rows = read_rows(path, {"model": config.model, "split": "validation"})
-    counts = {
-        (int(row["exit_partition"].strip("[]").split(",")[1]), row.number("threshold")): (row.number("n_exited"), row.number("n_correct"))
-        for row in rows
-    }
+    counts = {}
+    for row in rows:
+        block = int(to_number(row["exit_partition"].strip("[]").rpartition(",")[2], row.place, "exit_partition"))
+        counts[block, row.number("threshold")] = row.number("n_exited"), row.number("n_correct")
     last = max(block for block, _ in counts)
     exits, gone, gone_right = {}, 0.0, 0.0
     for block in (*sorted(config.exits), last):

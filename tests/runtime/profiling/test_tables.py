@@ -174,6 +174,15 @@ def test_portend(tmp_path: Path) -> None:
     assert info.stage_s == {"device": (0.01, 0.01), "edge": (0.01, 0.01), "cloud": ()}
     assert info.cut_bytes[:2] == (12 * 4 + 871, 5 * 4 + 871)
     assert (info.accuracy["test"], profile.exits_taken("fp32", "test").mean()) == ((0.6, 0.8), 0.5)
+    for name, damaged, message in (
+        ("exit_rates", exits.replace("[1, 2]", "[]"), "line 4, column 'exit_partition'"),
+        ("partition_latency", latencies.replace("10,10,99", ",,"), "line 2: expected a time"),
+    ):
+        whole = (tmp_path / f"{name}.csv.gz").read_bytes()
+        (tmp_path / f"{name}.csv.gz").write_bytes(gzip.compress(damaged.encode()))
+        with pytest.raises(InvalidTable, match=message):
+            profile_from_tables([config])
+        (tmp_path / f"{name}.csv.gz").write_bytes(whole)
 
 
 def test_a_file_that_describes_tables(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from drlctl.experiments.studies.video.run import run_video
 from tests.drlctl.conftest import RunHere
 from tests.experiments.studies.video.highway import HEIGHT, WIDTH, draw_highway
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.live
 
 KNOBS = Knobs(scales=(1,), intervals=(1, 2))
 

@@ -15,17 +15,11 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Leaving, local_id
-from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
 WAIT_S = 30.0
-
-
-@pytest.fixture(scope="module")
-def model_dir() -> Path:
-    return ensure_model("digits-cnn")
 
 
 @pytest.fixture
@@ -34,14 +28,14 @@ def woken() -> threading.Event:
 
 
 @pytest.fixture
-def worker(model_dir: Path, woken: threading.Event) -> Iterator[ComputeWorker]:
-    worker = ComputeWorker({"digits-cnn": Engine(model_dir)}, woken.set)
+def worker(digits_model: Path, woken: threading.Event) -> Iterator[ComputeWorker]:
+    worker = ComputeWorker({"digits-cnn": Engine(digits_model)}, woken.set)
     yield worker
     worker.close()
 
 
-def job(model_dir: Path, *, slowdown: float = 1.0) -> Run:
-    image = load_examples(model_dir, "test").images[0]
+def job(digits_model: Path, *, slowdown: float = 1.0) -> Run:
+    image = load_examples(digits_model, "test").images[0]
     return Run(
         request_id=7,
         model="digits-cnn",
@@ -55,50 +49,50 @@ def job(model_dir: Path, *, slowdown: float = 1.0) -> Run:
     )
 
 
-def test_the_first_run_uses_the_thread(worker: ComputeWorker, model_dir: Path) -> None:
+def test_the_first_run_uses_the_thread(worker: ComputeWorker, digits_model: Path) -> None:
     """The first run of a segment uses the thread, because its duration is unknown."""
-    assert not worker.is_quick(job(model_dir))
+    assert not worker.is_quick(job(digits_model))
 
 
-def run_until_quick(worker: ComputeWorker, model_dir: Path) -> None:
+def run_until_quick(worker: ComputeWorker, digits_model: Path) -> None:
     """Run a segment until its smoothed time no longer includes loading."""
-    while not worker.is_quick(job(model_dir)):
-        worker.compute(job(model_dir))
+    while not worker.is_quick(job(digits_model)):
+        worker.compute(job(digits_model))
 
 
-def test_a_fast_segment_runs_in_the_callers_thread(worker: ComputeWorker, model_dir: Path) -> None:
+def test_a_fast_segment_runs_in_the_callers_thread(worker: ComputeWorker, digits_model: Path) -> None:
     """A segment that takes less than QUICK_S can run in the caller's thread."""
-    run_until_quick(worker, model_dir)
+    run_until_quick(worker, digits_model)
 
 
-def test_a_paced_segment_is_never_quick(worker: ComputeWorker, model_dir: Path) -> None:
+def test_a_paced_segment_is_never_quick(worker: ComputeWorker, digits_model: Path) -> None:
     """Segments of an emulated tier always use the thread, because they wait."""
-    run_until_quick(worker, model_dir)
-    assert not worker.is_quick(job(model_dir, slowdown=1.5))
+    run_until_quick(worker, digits_model)
+    assert not worker.is_quick(job(digits_model, slowdown=1.5))
 
 
-def test_tensors_as_they_are_cost_no_codec_time(worker: ComputeWorker, model_dir: Path) -> None:
+def test_tensors_as_they_are_cost_no_codec_time(worker: ComputeWorker, digits_model: Path) -> None:
     """Only a codec's own time counts as codec time, so that emulation does not multiply the host's overhead."""
-    assert worker.compute(job(model_dir, slowdown=20.0)).codec_s == 0.0
-    coded = msgspec.structs.replace(job(model_dir, slowdown=20.0), codec="identity+zstd")
+    assert worker.compute(job(digits_model, slowdown=20.0)).codec_s == 0.0
+    coded = msgspec.structs.replace(job(digits_model, slowdown=20.0), codec="identity+zstd")
     assert worker.compute(coded).codec_s > 0.0
 
 
-def test_both_ways_compute_the_same(worker: ComputeWorker, woken: threading.Event, model_dir: Path) -> None:
+def test_both_ways_compute_the_same(worker: ComputeWorker, woken: threading.Event, digits_model: Path) -> None:
     """Both threads compute the same tensors."""
-    direct = worker.compute(job(model_dir))
-    worker.submit(job(model_dir))
+    direct = worker.compute(job(digits_model))
+    worker.submit(job(digits_model))
     assert woken.wait(WAIT_S)
     threaded = worker.done.popleft()
     assert isinstance(threaded, Computed)
     np.testing.assert_array_equal(unpack(direct.payload).tensors[0], unpack(threaded.payload).tensors[0])
 
 
-def batch(model_dir: Path, *, num_rows: int = 3, slowdown: float = 1.0) -> RunBatch:
+def batch(digits_model: Path, *, num_rows: int = 3, slowdown: float = 1.0) -> RunBatch:
     """The job for several requests, each with an image."""
-    images = load_examples(model_dir, "test").images
+    images = load_examples(digits_model, "test").images
     rows = tuple(
-        msgspec.structs.replace(job(model_dir, slowdown=slowdown), request_id=number, payload=pack([images[number]]))
+        msgspec.structs.replace(job(digits_model, slowdown=slowdown), request_id=number, payload=pack([images[number]]))
         for number in range(num_rows)
     )
     return RunBatch(rows=rows, fixed_fraction=0.25)
@@ -109,18 +103,18 @@ def tensors(computed: Computed) -> np.ndarray:
     return unpack(computed.payload).tensors[0]
 
 
-def test_rows_of_a_batch_are_what_they_are_alone(worker: ComputeWorker, model_dir: Path) -> None:
+def test_rows_of_a_batch_are_what_they_are_alone(worker: ComputeWorker, digits_model: Path) -> None:
     """Each row of a batch has its own result, and all have the same times and batch size."""
-    done = worker.compute_batch(batch(model_dir))
-    for row, run in zip(done.rows, batch(model_dir).rows, strict=True):
+    done = worker.compute_batch(batch(digits_model))
+    for row, run in zip(done.rows, batch(digits_model).rows, strict=True):
         assert (row.request_id, row.error, row.batch) == (run.request_id, "", 3)
         np.testing.assert_allclose(tensors(row), tensors(worker.compute(run)), atol=1)
     assert len({(row.started_at_s, row.finished_at_s, row.codec_s) for row in done.rows}) == 1
 
 
-def test_a_bad_row_fails_alone(worker: ComputeWorker, model_dir: Path) -> None:
+def test_a_bad_row_fails_alone(worker: ComputeWorker, digits_model: Path) -> None:
     """If one row is invalid, only its request fails."""
-    given = batch(model_dir)
+    given = batch(digits_model)
     short = msgspec.structs.replace(given.rows[1].payload, frames=(b"short",))
     rows = (given.rows[0], msgspec.structs.replace(given.rows[1], payload=short), given.rows[2])
     done = worker.compute_batch(msgspec.structs.replace(given, rows=rows))
@@ -132,26 +126,26 @@ def test_a_bad_row_fails_alone(worker: ComputeWorker, model_dir: Path) -> None:
     assert [row.batch for row in done.rows if not row.error] == [1, 1]
 
 
-def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, model_dir: Path) -> None:
+def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, digits_model: Path) -> None:
     """On an emulated tier, a batch takes at least as long as its cost model says."""
-    alone_s = load_manifest(model_dir).reference_s("int8", 0, 1, None)
-    done = worker.compute_batch(batch(model_dir, slowdown=50.0))
+    alone_s = load_manifest(digits_model).reference_s("int8", 0, 1, None)
+    done = worker.compute_batch(batch(digits_model, slowdown=50.0))
     assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (0.25 + 0.75 * 3)
 
 
 @pytest.mark.slow
-def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: threading.Event, model_dir: Path) -> None:
+def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: threading.Event, digits_model: Path) -> None:
     """A batch can run in the caller's thread if earlier batches of its size were fast."""
-    run_until_quick(worker, model_dir)
-    assert not worker.is_quick(batch(model_dir))
-    while not worker.is_quick(batch(model_dir)):
-        assert isinstance(worker.perform(batch(model_dir)), ComputedBatch)
-    worker.submit(batch(model_dir))
+    run_until_quick(worker, digits_model)
+    assert not worker.is_quick(batch(digits_model))
+    while not worker.is_quick(batch(digits_model)):
+        assert isinstance(worker.perform(batch(digits_model)), ComputedBatch)
+    worker.submit(batch(digits_model))
     assert woken.wait(WAIT_S)
     assert isinstance(worker.done.popleft(), ComputedBatch)
 
 
-def test_closing_ends_a_measurement(worker: ComputeWorker, model_dir: Path) -> None:
+def test_closing_ends_a_measurement(worker: ComputeWorker, digits_model: Path) -> None:
     """Closing ends a measurement before all of its repetitions, with an error."""
     many = RunMeasure(request_id=1, model="digits-cnn", variant="int8", start=0, stop=1, exit=None, repeats=10_000, pace_s=1.0)
     worker.submit(many)
