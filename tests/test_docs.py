@@ -37,7 +37,7 @@ WRITTEN_BY_READERS = {
 FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
 PYTHON_FILE = re.compile(r"`([a-z_0-9/]+\.(?:py|toml))`")
 LINK = re.compile(r"\]\(([^)#]+)[^)]*\)")
-COMMAND = re.compile(r"^\w*\$?\s*(drlctl [a-z-].*)$", re.MULTILINE)
+COMMAND = re.compile(r"^(?:\w*\$)? *(drlctl [a-z-].*)$", re.MULTILINE)
 SCENARIO = re.compile(r"^```toml\n(.*?)^```", re.MULTILINE | re.DOTALL)
 DECISION = re.compile(r"--decision '?([a-z0-9+][^'\n]*)")
 BENCHMARK = re.compile(r"ARGS=([a-z_]+)")
@@ -50,8 +50,9 @@ def pages() -> Any:
 
 
 def all_files() -> set[str]:
-    """All files of the repository's packages."""
-    return {path.relative_to(ROOT).as_posix() for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.is_file()}
+    """The files at the top of the repository, and all those of its packages."""
+    paths = [*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
+    return {path.relative_to(ROOT).as_posix() for path in paths if path.is_file()}
 
 
 @pytest.mark.slow
