@@ -17,7 +17,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import NOBODY, DistributionMessage, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.clients import Client, Clients
+from drlctl.runtime.protocol.clients import Clients, KnownClient
 from drlctl.runtime.protocol.episode_start import EpisodeStarts
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import HostedModels, Identity
@@ -263,7 +263,7 @@ class NodeMachine:
 
     # ------------------------------------------------------------ episodes, the end, and errors
 
-    def start_episode(self, client: Client, start: StartEpisode, at_s: float) -> tuple[list[Instruction], bool]:
+    def start_episode(self, client: KnownClient, start: StartEpisode, at_s: float) -> tuple[list[Instruction], bool]:
         """Drop the client's requests, measurements and cached answers, and start its episode here and on the other nodes.
 
         If no other client is present, the state that clients share is reset too. The second result tells whether it was.

@@ -17,7 +17,7 @@ PRESENT_S = 10.0
 
 
 @dataclass(slots=True)
-class Client:
+class KnownClient:
     """One client of a node: a session, a device, or a client that another node forwards requests for."""
 
     peer: bytes
@@ -39,11 +39,11 @@ class Clients:
     """Finds clients by (peer, the peer's number) and by this node's number."""
 
     def __init__(self) -> None:
-        self._by_name: OrderedDict[tuple[bytes, int], Client] = OrderedDict()
-        self._by_number: dict[int, Client] = {}
+        self._by_name: OrderedDict[tuple[bytes, int], KnownClient] = OrderedDict()
+        self._by_number: dict[int, KnownClient] = {}
         self._next = 0
 
-    def find(self, peer: bytes, peer_number: int) -> Client:
+    def find(self, peer: bytes, peer_number: int) -> KnownClient:
         """The client with this peer and number, added if it is new."""
         name = (peer, peer_number)
         client = self._by_name.get(name)
@@ -53,17 +53,17 @@ class Clients:
             self._by_name.move_to_end(name)
         return client
 
-    def asking(self, peer: bytes, peer_number: int, at_s: float) -> Client:
+    def asking(self, peer: bytes, peer_number: int, at_s: float) -> KnownClient:
         """The same for a client that has just sent a request."""
         client = self.find(peer, peer_number)
         client.asked_at_s = at_s
         return client
 
-    def get(self, number: int) -> Client | None:
+    def get(self, number: int) -> KnownClient | None:
         """The client with this number; None after its removal."""
         return self._by_number.get(number)
 
-    def is_alone(self, client: Client, at_s: float) -> bool:
+    def is_alone(self, client: KnownClient, at_s: float) -> bool:
         """Whether no other client is present."""
         return all(other is client or at_s - other.asked_at_s > PRESENT_S for other in self._by_name.values())
 
@@ -73,12 +73,12 @@ class Clients:
         named = dict.fromkeys(client.controller for client in reversed(self._by_name.values()) if client.controller)
         return list(named)[:MAX_CONTROLLERS]
 
-    def _add(self, name: tuple[bytes, int]) -> Client:
+    def _add(self, name: tuple[bytes, int]) -> KnownClient:
         if len(self._by_name) == MAX_CLIENTS:
             _, gone = self._by_name.popitem(last=False)
             del self._by_number[gone.number]
         while self._next in self._by_number:
             self._next = (self._next + 1) % NUM_NUMBERS
-        client = self._by_name[name] = self._by_number[self._next] = Client(*name, number=self._next)
+        client = self._by_name[name] = self._by_number[self._next] = KnownClient(*name, number=self._next)
         self._next = (self._next + 1) % NUM_NUMBERS
         return client

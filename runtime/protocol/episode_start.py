@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from drlctl.runtime.messages import EpisodeStarted, StartEpisode
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import DropHeld, Instruction, Send
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
@@ -15,7 +15,7 @@ from drlctl.runtime.protocol.peers.table import Peers
 
 @dataclass(slots=True)
 class _Start:
-    client: Client
+    client: KnownClient
     seed: int
     awaited: set[bytes]
     """Nodes that have not started the episode yet."""
@@ -28,7 +28,7 @@ class EpisodeStarts:
         self._peers, self._down = peers, downstream
         self._starts: dict[int, _Start] = {}
 
-    def begin(self, client: Client, start: StartEpisode, at_s: float) -> list[Instruction]:
+    def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:
         """Restart the client's emulated links, and forward the start to the node above and to the reachable neighbours.
 
         A start that comes from a neighbour goes to no other, because that neighbour informs them itself.

@@ -26,7 +26,7 @@ from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile, tier_stages
 from drlctl.runtime.profiling.tables.assemble import profile_from_tables
-from drlctl.runtime.profiling.tables.cells import TableRow, read_rows
+from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows
 from drlctl.runtime.progress import Progress
 
 PLAYED_NAME = "replay.json"
@@ -168,10 +168,10 @@ class _Stage:
     def decisions(self, config: DecisionConfig) -> list[Decision]:
         """The decision of a row, or one for each row of its table.  Raises InvalidConfig for one that the measurements do not have."""
         if not config.file:
-            return [self._decision(config, TableRow("", {}))]
+            return [self._decision(config, CsvRow("", {}))]
         return [self._decision(config, row) for row in read_rows(self._folder.find(config.file), config.where)]
 
-    def _decision(self, config: DecisionConfig, row: TableRow) -> Decision:
+    def _decision(self, config: DecisionConfig, row: CsvRow) -> Decision:
         profile = self._system.profile
         blocks, variant = profile.table_cuts, row.fill(config.variant) or next(iter(profile.variants))
         numbers = [row.fill(str(value)) for value in (*config.cuts, blocks[-1] if config.exit is None else config.exit)]

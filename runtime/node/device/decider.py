@@ -30,7 +30,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Connect, Received, Send
 from drlctl.runtime.protocol.reports.feedback import Feedback
 
@@ -190,7 +190,7 @@ class Decider:
 
     # ------------------------------------------------------------ controllers and their reports
 
-    def use_controller(self, client: Client, start: StartEpisode) -> Connect:
+    def use_controller(self, client: KnownClient, start: StartEpisode) -> Connect:
         """Let the controller of a client's new episode decide its requests."""
         client.controller = start.controller.encode()
         client.decides = start.decides

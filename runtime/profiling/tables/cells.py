@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidTable, unknown_name
 _COLUMN = re.compile(r"\{([^{}]+)\}")
 
 
-class TableRow(msgspec.Struct, frozen=True):
+class CsvRow(msgspec.Struct, frozen=True):
     """One row of a CSV file."""
 
     place: str
@@ -52,7 +52,7 @@ def to_number(text: str, place: str, column: str, *, most: float = math.inf) -> 
     return value
 
 
-def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[TableRow]:
+def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[CsvRow]:
     """The rows of a CSV file, possibly compressed with gzip, whose cells have the values of `where`.
 
     Raises InvalidTable if the file cannot be read, a row has too few or too many cells, or no row is left.
@@ -69,7 +69,7 @@ def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[TableR
     for line, cells in lines:
         if len(cells) != len(header):
             raise InvalidTable(f"{path}, line {line}: expected {len(header)} cells, one for each column, got {len(cells)}")
-    rows = [TableRow(f"{path}, line {line}", dict(zip(header, cells, strict=True))) for line, cells in lines]
+    rows = [CsvRow(f"{path}, line {line}", dict(zip(header, cells, strict=True))) for line, cells in lines]
     found = [row for row in rows if all(_same(row[column], value) for column, value in (where or {}).items())]
     if not found:
         raise InvalidTable(

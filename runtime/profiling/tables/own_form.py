@@ -17,7 +17,7 @@ from collections.abc import Iterable
 
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.tables.cells import TableRow, to_number
+from drlctl.runtime.profiling.tables.cells import CsvRow, to_number
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import DEFAULT_VARIANT, BlockMeasurement, ExitShares
 
@@ -27,7 +27,7 @@ COLUMNS = (*REQUIRED, "variant", "joules", *SHARES, "model")
 _BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
 
 
-def read_own_form(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
+def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table.  Raises InvalidTable with the line and the column of a wrong cell."""
     texts = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
     if unknown := sorted({*texts, *config.scale} - set(COLUMNS)):
@@ -44,12 +44,12 @@ def read_own_form(rows: list[TableRow], config: TableConfig) -> list[BlockMeasur
     return [*measured, *([input_of(rows[0], config.input_bytes)] if config.input_bytes else [])]
 
 
-def input_of(row: TableRow, num_bytes: float) -> BlockMeasurement:
+def input_of(row: CsvRow, num_bytes: float) -> BlockMeasurement:
     """The size of the model's input."""
     return BlockMeasurement(place=row.place, tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
-def of_model(rows: Iterable[TableRow], column: str, config: TableConfig) -> list[TableRow]:
+def of_model(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
     """The rows of one model; `column` is a text like `{model}`.  Raises InvalidTable unless it is clear which model is meant."""
     rows = list(rows)
     if not column:
@@ -76,7 +76,7 @@ def tier_of(name: str, config: TableConfig, place: str) -> Tier | None:
     )
 
 
-def _check_machines(used: list[tuple[TableRow, BlockMeasurement]]) -> None:
+def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
     """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose times would be averaged."""
     first: dict[tuple[Tier | None, str], str] = {}
     for row, found in used:
@@ -88,7 +88,7 @@ def _check_machines(used: list[tuple[TableRow, BlockMeasurement]]) -> None:
             )
 
 
-def _measured(row: TableRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
+def _measured(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
     """The measurement in a row; None if it is of a machine that is not used."""
     filled = {name: row.fill(text) for name, text in texts.items()}
     block = _BLOCK.fullmatch(filled["block"])

@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTable
-from drlctl.runtime.profiling.tables.cells import TableRow, read_rows, to_number
+from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows, to_number
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
 from drlctl.runtime.profiling.tables.own_form import input_of, of_model, read_own_form, tier_of
@@ -37,7 +37,7 @@ _SCISSION_SIDES = {"inception_v3": 299, "xception": 299}
 """Sides of the input pictures in pixels, of the models in Keras that do not take 224."""
 
 
-def _read_scission(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     columns = {"tier": "{tier}", "block": "{block_index}", "seconds": "{latency_s}", "bytes": "{output_bytes}", "model": "{model}"}
     if config.tiers:
         columns["tier"] = "{machine}"
@@ -48,7 +48,7 @@ def _read_scission(rows: list[TableRow], config: TableConfig) -> list[BlockMeasu
 # ---------------------------------------------------------------- DynaSplit
 
 
-def _read_dynasplit(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """Each row is a whole request: an edge board (here the device) runs the first `layer` blocks, and a server (here the edge) the rest.
 
     A variant is a setting of the hardware: MHz of the board, its accelerator, and whether the server uses its GPU.
@@ -83,7 +83,7 @@ _PICKLE_BYTES = 871
 """What Python's pickle adds to a tensor."""
 
 
-def _read_portend(rows: list[TableRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """`partition_latency.csv.gz` has the time of every range of blocks.  Exits and shapes are in the files beside it.
 
     The time of a block is what it adds to the range from the first block on.

@@ -10,7 +10,7 @@ import numpy as np
 
 from drlctl.runtime.messages import NOBODY, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
 from drlctl.runtime.protocol.admission import CURRENT_S, Lag
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
@@ -100,7 +100,7 @@ class Connection:
         self.estimator.on_pong(round_trip_s)
         self._heard_at_s, self._lost_at_s = at_s, at_s + self._timeout_s + round_trip_s
 
-    def restart_link(self, client: Client, seed: int) -> None:
+    def restart_link(self, client: KnownClient, seed: int) -> None:
         """Start a client's episode: its payloads follow another rate trace, and the rate is measured again."""
         if self.link is not None:
             self.link.restart(seed, client.epoch_s, client.number)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import Leaving, Message
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
@@ -100,7 +100,7 @@ class Downstream:
         """Whether the peer is a node of the same tier."""
         return peer in self._nodes and self._nodes[peer].beside
 
-    def restart_link(self, client: Client, seed: int) -> None:
+    def restart_link(self, client: KnownClient, seed: int) -> None:
         """Start a client's episode: answers to it follow another rate trace."""
         self._episode = (seed, client.epoch_s)
         link = self.link_to(client.peer)

@@ -8,7 +8,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import Failure, Measure, Measured, Status, client_of, local_id, request_id_of
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Instruction, MeasuredRun, RunMeasure, Send
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.downloads import Trouble
@@ -34,7 +34,7 @@ class Measurements:
         self._queued: dict[int, RunMeasure] = {}
         self._measured: dict[int, list[MeasuredRun]] = {}
 
-    def ask(self, client: Client, measure: Measure, at_s: float) -> list[Instruction]:
+    def ask(self, client: KnownClient, measure: Measure, at_s: float) -> list[Instruction]:
         """Queue a client's measurement once its segment is in memory; refuse it if that is impossible."""
         request_id = local_id(client.number, measure.request_id)
         if request_id in self._asked_by:

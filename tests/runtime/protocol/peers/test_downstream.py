@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Result, Span
-from drlctl.runtime.protocol.clients import Client
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S, Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.link_rates import ConstantRate
@@ -54,7 +54,7 @@ def test_an_episode_restarts_its_own_clients_link() -> None:
     for peer in (b"device", b"device-1"):
         down.is_node(peer, 1.0)
         down.payload(peer, 1, Result(request_id=1, exit=0, spans=(Span(),)), payload, 1.0)
-    down.restart_link(Client(b"device", 0, number=0, epoch_s=1.5), seed=5)
+    down.restart_link(KnownClient(b"device", 0, number=0, epoch_s=1.5), seed=5)
     result = Result(request_id=2, exit=0, spans=(Span(),))
     arrive_s = [down.payload(peer, 2, result, payload, 1.1).release_at_s for peer in (b"device", b"device-1")]
     assert arrive_s == pytest.approx([1.1 + 1.01, 1.0 + 2.01], abs=1e-3)
