@@ -43,7 +43,8 @@ def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generato
         case "shift":  # the border is repeated
             height, width = picture.shape[-2:]
             down, right = rng.integers(-SHIFT_PIXELS, SHIFT_PIXELS, size=2, endpoint=True)
-            rows, columns = np.arange(height) - down, np.arange(width) - right
+            rows = np.arange(height) - down
+            columns = np.arange(width) - right
             return picture[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
 
 

@@ -178,10 +178,12 @@ class OutcomeQuantities:
 
     def __init__(self, outcome: Outcome, wrong: float | None = None) -> None:
         """`wrong`: probability that the answer is wrong; None compares it with the label, and counts it as right without one."""
-        self._outcome, self._wrong = outcome, float(outcome.correct is False) if wrong is None else wrong
+        self._outcome = outcome
+        self._wrong = float(outcome.correct is False) if wrong is None else wrong
         self._failed = outcome.status != "ok"
         self.latency_s = max(outcome.latency_s, outcome.deadline_s) if self._failed else outcome.latency_s
-        self.energy_joules, self.leakage = outcome.energy_joules, outcome.leakage
+        self.energy_joules = outcome.energy_joules
+        self.leakage = outcome.leakage
         self.uplink_bytes, self.wan_bytes = outcome.link_bytes
 
     @property

@@ -192,7 +192,8 @@ class RawState:
 
     def part(self, columns: slice) -> RawState:
         """A range of the observations, without a copy."""
-        difficulty, job = self.difficulty, self.job
+        difficulty = self.difficulty
+        job = self.job
         return RawState(
             self.matrix[:, columns],
             difficulty[:, columns] if difficulty is not None else None,

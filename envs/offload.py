@@ -115,11 +115,13 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.cost_model = cost_model
         self.objective = objective or cost_model.objective
         self._system = system
-        self.render_mode, self._renderer = render_mode, Renderer(render_mode) if render_mode is not None else None
+        self.render_mode = render_mode
+        self._renderer = Renderer(render_mode) if render_mode is not None else None
         self._last: tuple[Decision | None, tuple[Outcome, ...]] = (None, ())
         self._price: OwnPrice = own_price or partial(price_terms, self.objective)
         self._terms = dict.fromkeys(() if own_price else TERMS, 0.0)
-        self._encoder, self._view = Encoder(cost_model), make_view(cost_model, view)
+        self._encoder = Encoder(cost_model)
+        self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
         self.action_space: spaces.Space[Any] = action_space(cost_model)
         self._step: SystemStep | None = None
@@ -159,7 +161,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             self._step = None
             info |= {"error": str(exc), "outcomes": (), "reward_terms": dict(self._terms), "is_success": self._success()}
             return self._observation(), 0.0, False, True, info
-        outcomes, self._early = self._early + step.outcomes, ()
+        outcomes = self._early + step.outcomes
+        self._early = ()
         self._step = step
         terms = self._reward_terms(outcomes)
         if self.cost_model.job is not None:
@@ -209,7 +212,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return {name: array[0].copy() for name, array in self._seen.items()}
 
     def _decision(self, action: Action, observation: Observation) -> Decision:
-        indices, job = np.atleast_1d(action), self.cost_model.job
+        indices = np.atleast_1d(action)
+        job = self.cost_model.job
         decision: Decision = self.cost_model.decisions[int(indices[0])]
         if job is None or observation.job is None or not observation.job.tau_due:
             return decision

@@ -74,7 +74,8 @@ def _for_table(scenario: Scenario, profile: Profile) -> Scenario:
     """
     if profile.model == scenario.model:
         return scenario
-    topology, device_s = scenario.topology, scenario.topology.device.full_model_s
+    topology = scenario.topology
+    device_s = scenario.topology.device.full_model_s
     tiers = {tier: msgspec.structs.replace(topology.tier(tier), full_model_s=None) for tier in TIERS}
     factor = 1.0 if device_s is None else profile.machines["device"].full_model_s / device_s
     chosen = scenario.of_model(profile.model).stretched(max(1, math.ceil(factor)))
@@ -117,10 +118,12 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
                 f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the profile was measured;"
                 f" {_again(scenario, profile)}"
             )
-    tiers, factors = dict[str, TierConfig](), dict[str, float]()
+    tiers = dict[str, TierConfig]()
+    factors = dict[str, float]()
     machines = dict(profile.machines)
     for tier in TIERS:
-        config, machine = topology.tier(tier), profile.machines[tier]
+        config = topology.tier(tier)
+        machine = profile.machines[tier]
         wanted_s = _given_full_model_s(config, tier, scenario, profile)
         if wanted_s is None:
             tiers[tier] = msgspec.structs.replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
@@ -214,7 +217,8 @@ def _check_deadline(scenario: Scenario, profile: Profile) -> None:
 
 def _fastest_s(cost_model: CostModel, scenario: Scenario) -> float:
     """Latency of the fastest decision in an idle system."""
-    idle, topology = RawState.empty(1), scenario.topology
+    idle = RawState.empty(1)
+    topology = scenario.topology
     idle.deadline_s = cost_model.deadline_s
     idle.uplink_rate_bytes_per_s = median_rate(topology.uplink, cost_model.uplink, "uplink", "up")
     idle.wan_rate_bytes_per_s = median_rate(topology.wan, cost_model.wan, "wan", "up")

@@ -15,10 +15,14 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 RENDER_MODES = ("human", "rgb_array")
-INCHES, DOTS_PER_INCH = (6.4, 2.4), 100
+INCHES = (6.4, 2.4)
+DOTS_PER_INCH = 100
 LONGEST_S = 0.2
 """The backlog that fills a node's bar."""
-INK, SOFT, BUSY, IDLE = "#1b1f24", "#6a737d", "#2f7a7c", "#e4e7eb"
+INK = "#1b1f24"
+SOFT = "#6a737d"
+BUSY = "#2f7a7c"
+IDLE = "#e4e7eb"
 
 
 class Renderer:
@@ -89,7 +93,8 @@ def _draw_node(axes: Axes, left: float, tier: str, observation: Observation | No
     from matplotlib.patches import Rectangle
 
     node = observation.nodes[index] if observation is not None else None
-    computes, reachable = stages[1] > stages[0], node is None or node.reachable
+    computes = stages[1] > stages[0]
+    reachable = node is None or node.reachable
     axes.add_patch(
         Rectangle((left, 0.6), 1.4, 1.3, facecolor="white", edgecolor=BUSY if computes else SOFT, linewidth=2.5 if computes else 1)
     )

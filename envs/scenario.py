@@ -155,7 +155,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """
         if factor == 1:
             return self
-        replace, topology = msgspec.structs.replace, self.topology
+        replace = msgspec.structs.replace
+        topology = self.topology
         tiers = {tier: topology.tier(tier) for tier in TIERS}
         slower = {
             name: replace(tier, full_model_s=tier.full_model_s * factor) for name, tier in tiers.items() if tier.full_model_s is not None
@@ -218,7 +219,8 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
         raise InvalidConfig(f"{unknown_name('scenario', text, shipped_scenarios())}; or give the path of a .toml file")
-    allowed, scenario = allowed_names(allow), read_scenario(path)
+    allowed = allowed_names(allow)
+    scenario = read_scenario(path)
     check_networks([scenario.fit], allowed, str(path))
     check_files(scenario, allowed, path)
     return with_settings(scenario, settings)

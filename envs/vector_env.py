@@ -76,8 +76,10 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             pool_size=pool_size,
             own_price=own_price,
         )
-        self.num_envs, self.cost_model = num_envs, self.sim.cost_model
-        self._encoder, self._view = Encoder(self.cost_model), make_view(self.cost_model, view)
+        self.num_envs = num_envs
+        self.cost_model = self.sim.cost_model
+        self._encoder = Encoder(self.cost_model)
+        self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
         self.single_action_space = action_space(self.cost_model)
         self.observation_space = batch_space(self.single_observation_space, num_envs)
@@ -123,10 +125,12 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
         """Return the masks of valid actions: bool [N, K], or [N, K + T] with a training job."""
-        mask, tau_mask = self.features.mask, self.features.tau_mask
+        mask = self.features.mask
+        tau_mask = self.features.tau_mask
         return mask if tau_mask is None else np.concatenate((mask, tau_mask), axis=1)
 
     def _encode(self, raw: RawState) -> FeatureDict:
-        self.raw, self.features = raw, self._encoder.encode(raw)
+        self.raw = raw
+        self.features = self._encoder.encode(raw)
         seen: FeatureDict = self._view(raw, self.features)  # an array if the user's view makes one
         return seen

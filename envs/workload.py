@@ -79,7 +79,8 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     """bool [R], whether the picture is perturbed.  The simulators use the answers for the unperturbed picture."""
 
 
-_REQUEST_SALT, _BACKGROUND_SALT = 11, 12
+_REQUEST_SALT = 11
+_BACKGROUND_SALT = 12
 
 
 def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> DrawnRequests:
@@ -127,7 +128,9 @@ def modulated_arrivals(
     Source: Fischer & Meier-Hellstern, Performance Evaluation 1993, section 1.
     """
     periods: list[np.ndarray] = []
-    total, now_s, bursting = 0, 0.0, False
+    total = 0
+    now_s = 0.0
+    bursting = False
     while now_s < until_s and (count is None or total < count):
         length_s = rng.exponential(burst_s if bursting else calm_s)
         number = rng.poisson((burst_rate_per_s if bursting else calm_rate_per_s) * length_s)

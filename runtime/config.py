@@ -166,7 +166,8 @@ def _allowed(message: str, kind: Any) -> str:
     place = message.rsplit("- at `$", 1)[1].rstrip("`") if "- at `$" in message else ""
     parent = None
     for name in [part for part in place.split(".") if part]:
-        parent, kind = kind, _field_type(kind, name.split("[")[0])
+        parent = kind
+        kind = _field_type(kind, name.split("[")[0])
     if "Invalid value" in message:  # of the field that chooses among several structs
         names = _tags(parent, place.rpartition(".")[2])
     else:

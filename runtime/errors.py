@@ -151,7 +151,8 @@ class NotStored(SystemFailure):
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
     """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There is fp16, int8`."""
     names = list(known)
-    similar, listed = similar_name(name, names), ", ".join(names) or "none"
+    similar = similar_name(name, names)
+    listed = ", ".join(names) or "none"
     if similar:
         return f"unknown {kind} {name!r}; did you mean {similar!r}? There is {listed}"
     return f"unknown {kind} {name!r}; there is {listed}"

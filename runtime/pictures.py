@@ -180,7 +180,8 @@ class Frame(NamedTuple):
         """
         placed = placed or self.place(*image.size)
         size = min(self.width, placed.width), min(self.height, placed.height)
-        left, top = max(0, -placed.left), max(0, -placed.top)
+        left = max(0, -placed.left)
+        top = max(0, -placed.top)
         x1, x2 = (x * image.width / placed.width for x in (left, left + size[0]))
         y1, y2 = (y * image.height / placed.height for y in (top, top + size[1]))
         if self.spec.interpolation == "opencv":
@@ -318,7 +319,9 @@ class PictureFiles:
     dtype = np.dtype(np.uint8)
 
     def __init__(self, files: Sequence[bytes], channels: int, frame: Frame) -> None:
-        self.files, self.channels, self.frame = tuple(files), channels, frame
+        self.files = tuple(files)
+        self.channels = channels
+        self.frame = frame
 
     @property
     def shape(self) -> tuple[int, ...]:

@@ -33,7 +33,8 @@ class LinearEstimate:
     """Ridge regression that is updated with one example at a time."""
 
     def __init__(self, size: int, ridge: float) -> None:
-        self._inverse, self._sum = np.eye(size) / ridge, np.zeros(size)
+        self._inverse = np.eye(size) / ridge
+        self._sum = np.zeros(size)
 
     def add(self, x: FloatArray, value: float) -> None:
         """Learn that `x` has this value (Sherman-Morrison formula)."""
@@ -54,7 +55,10 @@ class Bandit:
     """What both bandits share: they remember the context of each request until its outcome."""
 
     def __init__(self, name: str, cost_model: CostModel, size: int, ridge: float) -> None:
-        self.name, self.cost_model, self._size, self._ridge = name, cost_model, size, ridge
+        self.name = name
+        self.cost_model = cost_model
+        self._size = size
+        self._ridge = ridge
         self.reset(0)
 
     def reset(self, seed: int) -> None:
@@ -75,17 +79,21 @@ class Bandit:
 class LinUCB(Bandit):
     """Corrects the predicted cost in the queue price."""
 
-    ALPHA, RIDGE = 0.02, 100.0
+    ALPHA = 0.02
+    RIDGE = 100.0
 
     def __init__(self, catalogue: CostModel) -> None:
-        self._encoder, self._predictor = Encoder(catalogue), Predictor(catalogue)
+        self._encoder = Encoder(catalogue)
+        self._predictor = Predictor(catalogue)
         self._error = catalogue.mean("expected_error")
         super().__init__("linucb", catalogue, len(candidate_fields(catalogue)) + 1, self.RIDGE)
 
     def decide(self, observation: Observation) -> Decision:
         """The candidate with the least optimistic cost."""
-        features, timeline = self._encoder.encode_one(observation), self._predictor.run(RawState.from_observation(observation))
-        predicted, with_queues = timeline.cost[:, 0].copy(), self._predictor.cost_with_queues(timeline)[:, 0]
+        features = self._encoder.encode_one(observation)
+        timeline = self._predictor.run(RawState.from_observation(observation))
+        predicted = timeline.cost[:, 0].copy()
+        with_queues = self._predictor.cost_with_queues(timeline)[:, 0]
         xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)
         values = with_queues + self.estimate.mean(xs) - self.ALPHA * self.estimate.uncertainty(xs)
         return self.take(observation, values, features.mask[0], xs, predicted)
@@ -101,23 +109,30 @@ class LinUCB(Bandit):
 class MuLinUCB(Bandit):
     """Learns the delay after the device, in units of the deadline."""
 
-    NOISE, DELTA, HORIZON, MU, IMPORTANCE = 0.05, 0.1, 200, 0.25, 0.2
+    NOISE = 0.05
+    DELTA = 0.1
+    HORIZON = 200
+    MU = 0.25
+    IMPORTANCE = 0.2
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1
         model = device_to_edge(decisions, (last,), "mu-linucb (fp32, cuts (j, end))")
-        cuts, sent = Cuts(model), model.mean("uplink_bytes")
+        cuts = Cuts(model)
+        sent = model.mean("uplink_bytes")
         stages = np.array([model.exit_ends[last] - decision.cuts[0] for decision in model.decisions])
         described = np.stack([cuts.edge_s[:, 0], stages, sent, cuts.leaves_device[:, 0]], axis=1)
         self._xs = described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])  # lengths up to 1
-        self._device, self._leaves = cuts.device_s[:, 0] / model.deadline_s, cuts.leaves_device[:, 0]
+        self._device = cuts.device_s[:, 0] / model.deadline_s
+        self._leaves = cuts.leaves_device[:, 0]
         self._predictor = Predictor(model)
         super().__init__("mu-linucb", model, self._xs.shape[1], 1.0)
 
     def reset(self, seed: int) -> None:
         """Forget everything."""
         super().reset(seed)
-        self._num, self._horizon = 0, self.HORIZON
+        self._num = 0
+        self._horizon = self.HORIZON
 
     def decide(self, observation: Observation) -> Decision:
         """The cut with the least optimistic latency."""

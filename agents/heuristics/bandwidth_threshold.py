@@ -40,7 +40,9 @@ class BandwidthThreshold(Rule):
 def idle_states(cost_model: CostModel, rates_bytes_per_s: FloatArray) -> RawState:
     """States without queues, with these rates of the uplink and the profile's other figures of the links."""
     raw = RawState.empty(len(rates_bytes_per_s))
-    raw.uplink_rate_bytes_per_s, raw.wan_rate_bytes_per_s = rates_bytes_per_s, cost_model.wan.rate_bytes_per_s
-    raw.uplink_delay_s, raw.wan_delay_s = cost_model.uplink.delay_s, cost_model.wan.delay_s
+    raw.uplink_rate_bytes_per_s = rates_bytes_per_s
+    raw.wan_rate_bytes_per_s = cost_model.wan.rate_bytes_per_s
+    raw.uplink_delay_s = cost_model.uplink.delay_s
+    raw.wan_delay_s = cost_model.wan.delay_s
     raw.deadline_s = cost_model.deadline_s
     return raw

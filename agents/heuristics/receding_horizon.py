@@ -30,7 +30,8 @@ class RecedingHorizon(Rule):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] total costs of the plans."""
-        num, num_decisions = len(raw), len(self.decisions)
+        num = len(raw)
+        num_decisions = len(self.decisions)
         total = np.array(self.predictor.run(raw).cost)
         later = RawState(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
         later.deadline_s = self.cost_model.deadline_s

@@ -22,7 +22,8 @@ class Rule(ABC):
 
     def __init__(self, name: str, cost_model: CostModel) -> None:
         self.name = name
-        self.cost_model, self.decisions = cost_model, cost_model.decisions
+        self.cost_model = cost_model
+        self.decisions = cost_model.decisions
         self.predictor = Predictor(cost_model)
 
     @abstractmethod

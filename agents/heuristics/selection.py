@@ -25,7 +25,8 @@ class Static:
 
     def __init__(self, name: str, decision: Decision) -> None:
         self.name = name
-        self.decision, self.decisions = decision, (decision,)
+        self.decision = decision
+        self.decisions = (decision,)
 
     def reset(self, seed: int) -> None:
         """Does nothing, because the policy is deterministic."""

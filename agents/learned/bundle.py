@@ -133,7 +133,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_successor(self, other: Bundle) -> None:
         """Raise InvalidBundle if this bundle is trusted, and `other`, which should replace it, is older or not trusted."""
-        before, after = self.manifest.provenance.created_at, other.manifest.provenance.created_at
+        before = self.manifest.provenance.created_at
+        after = other.manifest.provenance.created_at
         if self.is_trusted and not other.is_trusted:
             raise InvalidBundle("the bundle in use is signed with a trusted key, and the new one is not")
         if self.is_trusted and after < before:
@@ -197,7 +198,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_features(self, cost_model: CostModel) -> None:
         """Raise InvalidBundle unless the bundle's network was trained on the features that this cost model has."""
-        trained, given = self.manifest.features, schema_of(cost_model)
+        trained = self.manifest.features
+        given = schema_of(cost_model)
         if trained != given:
             raise InvalidBundle(
                 f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand,"
@@ -206,10 +208,13 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
         """Warnings, a line each, about another scenario name or other objective weights than in training.  The bundle still works."""
-        origin, trained, given = self.manifest.provenance.scenario, self.manifest.cost_model.objective, cost_model.objective
+        origin = self.manifest.provenance.scenario
+        trained = self.manifest.cost_model.objective
+        given = cost_model.objective
         lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"] if origin != scenario else []
         for name in given.__struct_fields__:
-            before, now = getattr(trained, name), getattr(given, name)
+            before = getattr(trained, name)
+            now = getattr(given, name)
             if before != now:
                 lines.append(f"the bundle was trained for objective.{name} = {before:g}, here it is {now:g}")
         return lines
@@ -301,7 +306,8 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = schema_of(manifest.cost_model)
     if manifest.features != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
-    num_state, job = len(state_fields(manifest.cost_model)), manifest.cost_model.job
+    num_state = len(state_fields(manifest.cost_model))
+    job = manifest.cost_model.job
     if _sizes(manifest.network) != (num_state, len(candidate_fields(manifest.cost_model)), PRIOR_INDEX):
         raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")
     expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None

@@ -25,7 +25,8 @@ class BundlePolicy:
         self._model = cost_model.model
         self.decisions = cost_model.decisions
         self._encoder = Encoder(cost_model)
-        self._network, self._tau_network = bundle.network(), bundle.tau_network()
+        self._network = bundle.network()
+        self._tau_network = bundle.tau_network()
         self._taus = cost_model.job.taus if cost_model.job is not None else ()
 
     def reset(self, seed: int) -> None:

@@ -47,12 +47,16 @@ class EvalCallback(BaseCallback):
     ) -> None:
         """`manifest.scores` are those of the reference policies."""
         super().__init__()
-        self._held_out, self._manifest, self._folder, self._progress = held_out, manifest, folder, progress
+        self._held_out = held_out
+        self._manifest = manifest
+        self._folder = folder
+        self._progress = progress
         self._num_evaluations = num_evaluations
         self._rule_costs = held_out.costs_of(QueuePrice(held_out.cost_model))
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
-        self.seconds, self._started_at_s = 0.0, 0.0
+        self.seconds = 0.0
+        self._started_at_s = 0.0
         self.begin(phase)
 
     def begin(self, phase: TrainingPhase) -> None:

@@ -29,7 +29,11 @@ if TYPE_CHECKING:  # reports read the curve without the `train` extra
 
 Agent = TypeVar("Agent", bound="BaseAlgorithm")
 
-RUN_NAME, CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME, BUNDLE_NAME = "run.json", "curve.jsonl", "checkpoint.zip", "taus.zip", "bundle"
+RUN_NAME = "run.json"
+CURVE_NAME = "curve.jsonl"
+CHECKPOINT_NAME = "checkpoint.zip"
+TAUS_NAME = "taus.zip"
+BUNDLE_NAME = "bundle"
 
 
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True):

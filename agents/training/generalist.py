@@ -114,7 +114,10 @@ class KeepBest(BaseCallback):
     def __init__(self, judged: Sequence[Judged], interval: int, path: Path) -> None:
         super().__init__()
         self._judged = judged
-        self._interval, self._path, self._due, self._best = interval, path, interval, np.inf
+        self._interval = interval
+        self._path = path
+        self._due = interval
+        self._best = np.inf
         self._started_at_s = time.perf_counter()
 
     def _on_step(self) -> bool:

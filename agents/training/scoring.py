@@ -70,7 +70,8 @@ class Standardiser(nn.Module):
     def fit(self, samples: Tensor) -> None:
         """`samples`: [n, size].  A constant feature is not enlarged, because it may vary on real nodes."""
         deviation = samples.std(dim=0)
-        self.mean, self.gain = samples.mean(dim=0), torch.where(deviation > 1e-4, 1 / (deviation + LEAST_DEVIATION), 1.0)
+        self.mean = samples.mean(dim=0)
+        self.gain = torch.where(deviation > 1e-4, 1 / (deviation + LEAST_DEVIATION), 1.0)
 
     def forward(self, features: Tensor) -> Tensor:
         """The standardised features."""
@@ -98,7 +99,8 @@ class CandidateScorer(nn.Module):
         """`kappa` > 0 is the initial logit for a prior cost of 1, and is learned, too."""
         super().__init__()
         self.shape = shape
-        self.of_state, self.of_candidate = Standardiser(shape.state_size), Standardiser(shape.candidate_size)
+        self.of_state = Standardiser(shape.state_size)
+        self.of_candidate = Standardiser(shape.candidate_size)
         self.from_state = nn.Linear(shape.state_size, shape.hidden_size)
         self.from_candidate = nn.Linear(shape.candidate_size, shape.hidden_size, bias=False)
         self.hidden = nn.Linear(shape.hidden_size, shape.hidden_size)
@@ -121,7 +123,8 @@ class CandidateScorer(nn.Module):
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K]."""
-        candidates, (state_weight, candidate_weight, bias) = root(obs["candidates"]), self._first_layer()
+        candidates = root(obs["candidates"])
+        (state_weight, candidate_weight, bias) = self._first_layer()
         first = self.activation(candidates @ candidate_weight.T + (obs["state"] @ state_weight.T + bias).unsqueeze(1))
         learned = OUTPUT_GAIN * self.output(self.activation(self.hidden(first))).squeeze(-1)
         prior = candidates[:, :, self.shape.prior_index]
@@ -143,7 +146,8 @@ class CandidateScorer(nn.Module):
 
     def _first_layer(self) -> tuple[Tensor, Tensor, Tensor]:
         """Weights of state and candidate, and the bias, with the standardisation in them."""
-        state_weight, candidate_weight = self.from_state.weight * self.of_state.gain, self.from_candidate.weight * self.of_candidate.gain
+        state_weight = self.from_state.weight * self.of_state.gain
+        candidate_weight = self.from_candidate.weight * self.of_candidate.gain
         return state_weight, candidate_weight, self.from_state.bias - self._at_means(state_weight, candidate_weight)
 
     def _at_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
@@ -170,14 +174,16 @@ class StateValue(nn.Module):
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
         super().__init__()
         self.prior_index = shape.prior_index
-        self.of_state, self.of_candidate = Standardiser(shape.state_size), Standardiser(shape.candidate_size)
+        self.of_state = Standardiser(shape.state_size)
+        self.of_candidate = Standardiser(shape.candidate_size)
         size = shape.state_size + 2 * shape.candidate_size
         self.layers = nn.Sequential(nn.Linear(size, hidden_size), nn.ReLU(), nn.Linear(hidden_size, hidden_size), nn.ReLU())
         self.output = nn.Linear(hidden_size, 1)
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Values [N, 1]."""
-        candidates, mask = obs["candidates"], obs["mask"]
+        candidates = obs["candidates"]
+        mask = obs["mask"]
         best = candidates[:, :, self.prior_index].masked_fill(mask == 0, float("inf")).argmin(dim=1)
         of_best = candidates[torch.arange(len(best)), best]
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)

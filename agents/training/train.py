@@ -61,7 +61,8 @@ class TrainResult(msgspec.Struct, frozen=True, kw_only=True):
     def gain_fraction(self) -> float:
         """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
         scores = self.bundle.manifest.scores
-        learned, rule = scores["learned"], scores["queue-price"]
+        learned = scores["learned"]
+        rule = scores["queue-price"]
         return (rule - learned) / abs(rule) if rule else 0.0  # with a training job, costs may be negative
 
 

@@ -87,7 +87,8 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
     calm = between(0.3, 6) / max(device_s, deadline_s / 8)
-    burst, others = calm * between(1, 3), (rng.random() < 0.8) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    burst = calm * between(1, 3)
+    others = (rng.random() < 0.8) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
     is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
     return pair(
         Scenario(
@@ -125,7 +126,8 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
 
 def _other_network(profile: Profile, rng: np.random.Generator) -> Profile:
     """The profile with random factors on the time of each stage and on the bytes at each cut."""
-    stages, cuts = np.exp(rng.normal(0, 0.5, profile.num_stages)), np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
+    stages = np.exp(rng.normal(0, 0.5, profile.num_stages))
+    cuts = np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
     variants = {name: _other_variant(info, stages, cuts) for name, info in profile.variants.items()}
     return msgspec.structs.replace(profile, variants=variants)
 

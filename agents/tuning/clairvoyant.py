@@ -53,7 +53,8 @@ def clairvoyant_actions(
     if reasons := (*event_driven_features(scenario), *(["a training job"] if scenario.job is not None else [])):
         raise InvalidConfig(f"the clairvoyant bound needs a scenario for the vectorised simulator, but {scenario.name} has {reasons[0]}")
     cost_model = catalogued(scenario, profile, split, decisions)
-    setup, rule = Setup(scenario, profile, cost_model, split, expected_error=True), QueuePrice(cost_model)
+    setup = Setup(scenario, profile, cost_model, split, expected_error=True)
+    rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
     return np.concatenate([_block_actions(setup, rule, block, num_later) for block in blocks])
 
@@ -64,7 +65,8 @@ def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_lat
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
     pool = Pool(setup, seeds)
     running = RunningEpisodes(pool, episode, episode)
-    batch, chosen = EpisodeBatch(setup, len(episode)), []
+    batch = EpisodeBatch(setup, len(episode))
+    chosen = []
     table = batch.requests.table
     shared = {id(each): each for each in (setup, pool, running, pool.background, *pool.paces.values(), table)}
     batch.start(running)
@@ -90,7 +92,8 @@ def _end(batch: EpisodeBatch, num_later: int) -> int:
 
 def _rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:
     """Cost of the unfinished requests, of this one with the decisions `first` [N], and of `num_later` more that the rule decides."""
-    cost, actions = np.zeros(len(first)), first
+    cost = np.zeros(len(first))
+    actions = first
     for index in range(num_later + 1):
         ended = batch.decide(actions)
         cost += np.bincount(ended.env, ended.cost, len(first))

@@ -41,7 +41,9 @@ class HeldOut:
         split: str = "validation",
         first_seed: int = FIRST_SEED,
     ) -> None:
-        self.scenario, self._profile, self._split = scenario, profile, split
+        self.scenario = scenario
+        self._profile = profile
+        self._split = split
         self._sim = simulator_class(scenario)(
             scenario, profile, num_episodes, split=split, decisions=decisions, expected_error=True, pool_size=num_episodes
         )
@@ -82,7 +84,8 @@ class HeldOut:
         """The same episodes with another initial tau of the training job."""
         fit = self.scenario.fit
         scenario = self.scenario.of_fit(msgspec.structs.replace(fit, tau=msgspec.structs.replace(fit.tau, tau=tau)))
-        first_seed, decisions = int(self._seeds[0]), self.cost_model.decisions
+        first_seed = int(self._seeds[0])
+        decisions = self.cost_model.decisions
         return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)
 
 
@@ -105,7 +108,8 @@ def best_fixed_tau(held_out: HeldOut) -> HeldOut:
 
 def _fixed_tau_costs(held_out: HeldOut) -> dict[int, float]:
     """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
-    job, rule = held_out.cost_model.job, QueuePrice(held_out.cost_model)
+    job = held_out.cost_model.job
+    rule = QueuePrice(held_out.cost_model)
     return {tau: float(held_out.with_first_tau(tau).costs_of(rule).mean()) for tau in (job.taus if job is not None else ())}
 
 

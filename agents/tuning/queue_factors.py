@@ -65,13 +65,17 @@ def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Deci
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if event_driven_features(scenario) else _FAST
     decisions = decisions or catalogued(scenario, profile).decisions
-    rng, seed = np.random.default_rng(0), FIRST_SEED
-    centre, spread = np.log(_START), np.full(3, _SPREAD)
+    rng = np.random.default_rng(0)
+    seed = FIRST_SEED
+    centre = np.log(_START)
+    spread = np.full(3, _SPREAD)
     for _ in range(effort.num_rounds):
         drawn = centre + spread * rng.standard_normal((effort.num_factors, 3))
         costs = mean_costs(scenario, profile, decisions, np.exp(drawn), range(seed, seed + effort.num_episodes))
         best = drawn[costs.argsort()[: effort.num_factors // 4]]
-        centre, spread, seed = best.mean(axis=0), best.std(axis=0), seed + effort.num_episodes
+        centre = best.mean(axis=0)
+        spread = best.std(axis=0)
+        seed = seed + effort.num_episodes
     rivals = np.array([np.exp(centre), np.ones(3), np.zeros(3), *_AVOID_EDGE])
     seeds = range(seed, seed + effort.num_final)
     found = rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()]
@@ -89,11 +93,14 @@ def mean_costs(
 ) -> FloatArray:
     """Mean cost per request of the rule with each triple of `factors` [C, 3] on the episodes of `seeds`, [C]."""
     sim = simulator_class(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
-    predictor, each = Predictor(sim.cost_model, np.float32), np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
-    raw, cost = sim.reset(np.tile(seeds, len(factors))), np.zeros(sim.num_envs)
+    predictor = Predictor(sim.cost_model, np.float32)
+    each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
+    raw = sim.reset(np.tile(seeds, len(factors)))
+    cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
         costs = predictor.cost_with_queues(predictor.run(raw), each)
         step = sim.step(np.where(predictor.allowed(raw).T, costs, np.inf).argmin(axis=0))
-        cost, raw = cost + step.job_reward - step.reward, step.raw
+        cost = cost + step.job_reward - step.reward
+        raw = step.raw
     means: FloatArray = cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests
     return means

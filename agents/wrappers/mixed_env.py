@@ -22,7 +22,8 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
 
     def __init__(self, source: Iterator[OffloadWrapper], num_parts: int, num_candidates: int) -> None:
         """`source`: endless RequestEnvs of equal size, with at most `num_candidates` decisions and without a training job."""
-        self._source, self._num_candidates = source, num_candidates
+        self._source = source
+        self._num_candidates = num_candidates
         self.envs = envs = [next(source) for _ in range(num_parts)]
         self.num_envs = sum(env.num_envs for env in envs)
         self._bounds = np.cumsum([0, *(env.num_envs for env in envs)])
@@ -59,7 +60,8 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         }
         for part, start, stop in zip(parts, self._bounds, self._bounds[1:], strict=False):
             num = part["mask"].shape[1]
-            joined["candidates"][start:stop, :num], joined["mask"][start:stop, :num] = part["candidates"], part["mask"]
+            joined["candidates"][start:stop, :num] = part["candidates"]
+            joined["mask"][start:stop, :num] = part["mask"]
         return joined
 
 

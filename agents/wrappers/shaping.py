@@ -40,5 +40,6 @@ class ShapedRewards(OffloadWrapper):
         """See OffloadVectorEnv."""
         features, rewards, terminated, truncated, infos = super().step(actions)
         potential = -np.where(terminated, 0.0, self._sim.pending_cost)
-        rewards, self._potential = rewards + potential - self._potential, potential
+        rewards = rewards + potential - self._potential
+        self._potential = potential
         return features, rewards, terminated, truncated, infos

@@ -37,7 +37,8 @@ class TauEnv(OffloadWrapper):
         super().__init__(env)
         self._rng = np.random.default_rng()
         check_groups(self.num_envs)
-        space, actions = env.single_observation_space, env.single_action_space
+        space = env.single_observation_space
+        actions = env.single_action_space
         assert isinstance(space, spaces.Dict)
         assert isinstance(actions, spaces.MultiDiscrete), "without a training job there is no tau to decide"
         self.single_observation_space = spaces.Dict({"state": space["state"], "candidates": space["taus"], "mask": space["tau_mask"]})

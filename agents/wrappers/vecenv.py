@@ -58,7 +58,8 @@ class SB3VecEnv(VecEnv):
 
     def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
         """`details`: see `make_sb3_vec`."""
-        self.env, self._details = env, details  # before the base class reads its attributes
+        self.env = env  # before the base class reads its attributes
+        self._details = details
         super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)
 
     def reset(self) -> VecEnvObs:
@@ -114,7 +115,8 @@ class SB3VecEnv(VecEnv):
 
     def _make_details(self) -> list[dict[str, Any]]:
         env = cast(OffloadVectorEnv, self.env.unwrapped)
-        ended, raw = env.ended, env.raw.matrix.T.tolist()
+        ended = env.ended
+        raw = env.raw.matrix.T.tolist()
         sums = {name: np.bincount(ended.env, costs, self.num_envs).tolist() for name, costs in ended.terms.items()}
         infos: list[dict[str, Any]] = [
             {

@@ -60,7 +60,8 @@ def command(
     from drlctl.workflows.training.adapting import Learner, Schedule
 
     learner = Learner(ensure_pair(chosen, trained.manifest.cost_model.model, profile), trained, learning, key, n_timesteps)
-    recorded, schedule = read_recorded(learning, requests), Schedule(requests, every)
+    recorded = read_recorded(learning, requests)
+    schedule = Schedule(requests, every)
     if once and len(recorded) < requests:
         raise InvalidInput(f"{learning} has {len(recorded)} requests, expected {requests}: `drlctl serve --learning` records them")
     if hasattr(os, "nice"):
@@ -88,8 +89,10 @@ def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
 
     with ProgressLine() as progress:
         fitted, candidate = learner.update(recorded, progress)
-    manifest, rate_per_s = candidate.manifest, mean_rate_per_s(fitted.scenario.workload)
-    hardware, scores = manifest.provenance.hardware, manifest.scores
+    manifest = candidate.manifest
+    rate_per_s = mean_rate_per_s(fitted.scenario.workload)
+    hardware = manifest.provenance.hardware
+    scores = manifest.scores
     if as_json:
         print_line({"digest": manifest.digest, "hardware": hardware, "rate_per_s": rate_per_s, "scores": scores})
         return

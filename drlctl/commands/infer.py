@@ -100,7 +100,8 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
     """Wait for the outcomes or for Ctrl-C, and print their figures."""
     import numpy as np
 
-    latencies_s, number = [], 0
+    latencies_s = []
+    number = 0
     with contextlib.suppress(KeyboardInterrupt), ProgressLine() as progress:
         for number, outcome in enumerate(outcomes, 1):
             if outcome.status == "ok":

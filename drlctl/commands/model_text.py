@@ -194,7 +194,8 @@ def print_difficulty(card: DifficultyCard, wide: bool) -> None:
 def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
-    accuracy, score = variant.accuracy.get("test", ()), variant.mean_score.get("test", ())
+    accuracy = variant.accuracy.get("test", ())
+    score = variant.mean_score.get("test", ())
     rows = []
     for number, specs in enumerate(variant.cuts):
         seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}" if number < len(variant.stage_reference_s) else ""

@@ -69,7 +69,8 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
 
     earlier: deque[SystemStatus] = deque(maxlen=WINDOW)
     while True:
-        started_at_s, status = time.monotonic(), ask()
+        started_at_s = time.monotonic()
+        status = ask()
         if as_json:
             print_line(status)
         else:

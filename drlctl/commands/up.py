@@ -23,7 +23,10 @@ from drlctl.commands.options import (
 from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
+    from drlctl.agents.learned.bundle import Bundle
     from drlctl.envs.pairing import Pair
+    from drlctl.envs.scenario import Scenario
+    from drlctl.runtime.messages import TauSpec
     from drlctl.system.cluster import PublishedSystem
 
 
@@ -53,20 +56,19 @@ def command(
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.cost.model import build_cost_model
     from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.artifacts.manifest import load_manifest
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
-    from drlctl.runtime.models.build import ensure_model
     from drlctl.serving.controller.served import served_bundle
     from drlctl.system.cluster import cost_model_file, published_system
     from drlctl.system.monitor import Watch, job_line, until_stopped
     from drlctl.system.profiles import find_pair
     from drlctl.system.state import check_unpublished, state_path
-    from drlctl.workflows.comparison.policies import learned_rule
     from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
-    chosen, path, logs = load_scenario(scenario, settings=settings), state_path(state), (logs or log_dir()).absolute()
+    chosen = load_scenario(scenario, settings=settings)
+    path = state_path(state)
+    logs = (logs or log_dir()).absolute()
     check_unpublished(path)
     trained = load_bundle(bundle) if bundle is not None else None
     if trained is not None:
@@ -76,15 +78,13 @@ def command(
     with contextlib.ExitStack() as stack:
         with ProgressLine() as progress:
             chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
-        cost_model, daemon, tau = bundle, None, None
+        cost_model = bundle
         if pair is not None and (profile is not None or bundle is None):
             cost_model = stack.enter_context(cost_model_file(build_cost_model(pair.profile, chosen)))
-        if trained is not None:
-            tau = learned_rule(trained, chosen)
-            with ProgressLine() as progress:
-                trained.check_built(load_manifest(ensure_model(chosen.model, progress=progress)))
+        tau = _tau_rule(trained, chosen) if trained is not None else None
         note(f"decisions by {policy or _decider(bundle, controller, pair is not None)}; logs in {logs}")
         served = bundle or (cost_model if policy or not controller else None)
+        daemon = None
         if served is not None:
             options = ["--http", http, "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
             daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "generalist"), options))
@@ -101,6 +101,18 @@ def command(
             if system.job is not None:
                 note(job_line(system.job.report))
         note("stopping")
+
+
+def _tau_rule(trained: Bundle, scenario: Scenario) -> TauSpec | None:
+    """The rule for tau beside the bundle.  Raises InvalidBundle if the bundle does not fit the scenario or the built model."""
+    from drlctl.runtime.artifacts.manifest import load_manifest
+    from drlctl.runtime.models.build import ensure_model
+    from drlctl.workflows.comparison.policies import learned_rule
+
+    tau = learned_rule(trained, scenario)
+    with ProgressLine() as progress:
+        trained.check_built(load_manifest(ensure_model(scenario.model, progress=progress)))
+    return tau
 
 
 def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: object) -> None:

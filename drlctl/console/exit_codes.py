@@ -23,7 +23,9 @@ from drlctl.runtime.errors import (
 )
 from drlctl.runtime.text import printable_block
 
-OK, FAILURE, USAGE = 0, 1, 2
+OK = 0
+FAILURE = 1
+USAGE = 2
 INTERNAL = SystemFailure.exit_code
 
 EXIT_CODES: dict[int, str] = {

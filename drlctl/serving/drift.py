@@ -78,12 +78,15 @@ class DriftWatch:
     name = "queue-price"
 
     def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT) -> None:
-        self._comparison, self._model, self._limit = comparison, comparison.cost_model, limit
+        self._comparison = comparison
+        self._model = comparison.cost_model
+        self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
         self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
         self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
         self._factors = dict.fromkeys(TIERS, 1.0)
-        self._now_s, self._num_since_probe = 0.0, 0
+        self._now_s = 0.0
+        self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
         self._began_at_s: dict[Part, float] = {}
         self.rule = QueuePrice(self._model)
@@ -94,7 +97,8 @@ class DriftWatch:
 
     def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
         """Take in a report.  `observations`: those of its requests, by request id."""
-        self._now_s, is_link_slow = at_s, False
+        self._now_s = at_s
+        is_link_slow = False
         reached = report.links[: max(0, len(report.nodes) - 1)]
         for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
             if link.age_s < LINK_AGE_S:
@@ -138,7 +142,8 @@ class DriftWatch:
             for tier in sorted(TIERS, key=lambda tier: self._used_at_s.setdefault(tier, self._now_s)):
                 unused_s = self._now_s - self._used_at_s[tier]
                 if tier not in fitting and unused_s >= PROBE_S and (decision := self._using(tier, observation)):
-                    self._used_at_s[tier], self._num_since_probe = self._now_s, 0
+                    self._used_at_s[tier] = self._now_s
+                    self._num_since_probe = 0
                     return decision
         return self.rule.decide(observation)
 

@@ -222,7 +222,8 @@ class NodeHealth:
 
     def update(self, status: StatusReport) -> None:
         """Set the latest status."""
-        self._latest, self._updated_at_s = status, time.monotonic()
+        self._latest = status
+        self._updated_at_s = time.monotonic()
 
     def live(self) -> bool:
         """Whether the node runs, or still starts."""

@@ -31,7 +31,8 @@ def notifying(health: Health) -> Iterator[None]:
     if not is_supervised():
         yield
         return
-    notifier, ended = _Notifier(os.environ["NOTIFY_SOCKET"]), threading.Event()
+    notifier = _Notifier(os.environ["NOTIFY_SOCKET"])
+    ended = threading.Event()
     period_s = _watchdog_period_s()
 
     def watch() -> None:
@@ -55,7 +56,8 @@ def notifying(health: Health) -> Iterator[None]:
 
 def _watchdog_period_s() -> float | None:
     """Time between two resets of the watchdog; None if this process has none."""
-    timeout_us, pid = os.environ.get("WATCHDOG_USEC", ""), str(os.getpid())
+    timeout_us = os.environ.get("WATCHDOG_USEC", "")
+    pid = str(os.getpid())
     if not timeout_us.isdecimal() or not int(timeout_us) or os.environ.get("WATCHDOG_PID", pid) != pid:
         return None
     return min(LONGEST_PERIOD_S, int(timeout_us) / 1e6 / 2)

@@ -103,7 +103,8 @@ class Traces:
 
     def __init__(self, url: str, device: str, max_per_s: int) -> None:
         """`device`: the name of the node.  Raises InvalidConfig for an invalid URL."""
-        self._device, self._max_per_s = device, max_per_s
+        self._device = device
+        self._max_per_s = max_per_s
         self._log_at_s = 0.0
         exporter = OTLPSpanExporter(endpoint_of(url), timeout=EXPORT_TIMEOUT_S)
         logging.getLogger(OTLPSpanExporter.__module__).addFilter(self._may_log)

@@ -23,7 +23,8 @@ class Watch:
 
     def __init__(self, system: PublishedSystem, path: Path, controller: Process | None = None) -> None:
         """`path`: its state file.  `controller`: the daemon that was started with the system."""
-        self._system, self._reported = system, False
+        self._system = system
+        self._reported = False
         self._path = path
         self._restarters = restarters_of(system.nodes, controller)
 

@@ -43,9 +43,11 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
     """
     if is_local(source) != is_local(target) or any("//0.0.0.0:" in split_address(one)[0] for one in (source, target)):
         raise InvalidConfig(f"give both addresses as the devices reach them, not with 0.0.0.0 or 127.0.0.1; got {source} and {target}")
-    began_s, ids = time.monotonic(), session_ids()
+    began_s = time.monotonic()
+    ids = session_ids()
     with Session(context, source) as old, Session(context, target) as new:
-        before, after = old.offer(), new.offer()
+        before = old.offer()
+        after = new.offer()
         _check(before, after)
         tell(f"{after.name} copies {', '.join(before.models)} and the cache of {before.name}")
         copied = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source))

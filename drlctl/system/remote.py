@@ -38,16 +38,19 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
 
     def system(self, scenario: Scenario, profile: Profile, split: str = "test") -> LiveSystem:
         """A system that sends the scenario's requests to the device, as one client among others.  Raises PeerLost if a node is gone."""
-        device, model_dir = self.addresses["device"], ensure_model(scenario.model)
+        device = self.addresses["device"]
+        model_dir = ensure_model(scenario.model)
         with Context(insecure=self.insecure) as context, Session(context, device) as session:
             _check_reaches_cloud(session.status())
-        manifest, examples = load_manifest(model_dir), load_sample(model_dir, split)
+        manifest = load_manifest(model_dir)
+        examples = load_sample(model_dir, split)
         return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, insecure=self.insecure)
 
 
 def on_running_nodes(scenario: Scenario) -> Scenario:
     """The scenario with one device, and without what only nodes of its own can have: emulation, background load and a training job."""
-    replace, real = msgspec.structs.replace, LinkConfig(emulated=False)
+    replace = msgspec.structs.replace
+    real = LinkConfig(emulated=False)
     topology = replace(without_emulation(scenario.topology), uplink=real, wan=real, neighbour=real, num_devices=1, stretch=1.0)
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it can take time from services here
     background = BackgroundConfig(variant=scenario.background.variant)
@@ -61,7 +64,8 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
     Raises PeerLost for a node that does not answer, NotAllowed for a missing role, UnknownModel for another model or version, InvalidInput
     for wrong tiers, and InvalidConfig if this host is too far from the device to decide in time.
     """
-    found, reports = dict[str, str](), dict[str, StatusReport]()
+    found = dict[str, str]()
+    reports = dict[str, StatusReport]()
     with Context(insecure=insecure) as context:
         for address in addresses:
             with Session(context, address) as session:
@@ -73,7 +77,8 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
                     f"the {report.tier} {report.name!r} serves {', '.join(report.models)}, but the requests are for {scenario.model!r};"
                     " start the node with this scenario, or measure its model with `drlctl profile --model`"
                 )
-            found[report.tier], reports[report.tier] = address, report
+            found[report.tier] = address
+            reports[report.tier] = report
         needed: Sequence[Tier] = TIERS if profile is None else TIERS[:1]
         if missing := [tier for tier in needed if tier not in found]:
             raise InvalidInput(f"got addresses of {' and '.join(found)} only; add an --address for the {' and the '.join(missing)}")
@@ -81,7 +86,8 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
         model_dir = ensure_model(scenario.model)
         manifest = load_manifest(model_dir)
         check_versions(manifest, reports["device"])
-        variant, notices = min(manifest.variants), [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
+        variant = min(manifest.variants)
+        notices = [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
         with Session(context, found["device"]) as device:
             in_cloud = Decision(model=manifest.model, variant=variant, cuts=(0, 0), exit=0)
             RequestSender(device, load_sample(model_dir, "test")).send(in_cloud)

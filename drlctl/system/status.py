@@ -51,7 +51,8 @@ class Questions:
 
     def ask(self, limit_s: float = ANSWER_S) -> SystemStatus:
         """Ask all processes at the same time."""
-        request_id, until_s = next(self._ids), time.monotonic() + limit_s
+        request_id = next(self._ids)
+        until_s = time.monotonic() + limit_s
         answers: dict[str, StatusReport | ControllerReport | Silent] = {}
         unsent = set(self._dealers)
         while len(answers) < len(self._dealers) and time.monotonic() < until_s:

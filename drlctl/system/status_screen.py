@@ -91,14 +91,16 @@ def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | No
 
 def _links(nodes: Sequence[StatusReport]) -> Grid:
     """The link from each node to the one above, then those that only a node below has told about."""
-    asked, rows = {node.tier for node in nodes}, []
+    asked = {node.tier for node in nodes}
+    rows = []
     for node in nodes:
         tiers = TIERS[TIERS.index(node.tier) :]
         for index, (link, lower, upper) in enumerate(zip(node.links, tiers, tiers[1:], strict=False)):
             if index and lower in asked:
                 break
             state = "up" if len(node.telemetry) > index + 1 else "DOWN"
-            rate, way = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s", f"{link.outstanding_bytes / 1e3:.3g} kB"
+            rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
+            way = f"{link.outstanding_bytes / 1e3:.3g} kB"
             rows.append((f"{lower if index else node.name} to {upper}", state, rate, _time(link.delay_s), way))
     return Grid(header=("link", "state", "rate", "delay", "on the way"), rows=tuple(rows))
 
@@ -109,7 +111,8 @@ def _answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     for device in devices:
         failed.update({name.removeprefix("failed_"): number for name, number in device.counters.items() if name.startswith("failed_")})
     numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
-    num_answered, num_failed = sum(numbers), failed.total()
+    num_answered = sum(numbers)
+    num_failed = failed.total()
     missed = f"{num_failed} missed ({num_failed / max(1, num_answered + num_failed):.1%})"
     total = num_answered + num_failed
     lines = [f"{total} request{'s' if total != 1 else ''} {since}, {missed}"]
@@ -128,7 +131,8 @@ def _quantile(numbers: Sequence[int], share: float) -> str:
 
 def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
     """The most frequent decisions, with their share of the requests and how many of them failed."""
-    total, failed = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
+    total = Counter[tuple[str, ...]]()
+    failed = Counter[tuple[str, ...]]()
     for one in decisions:
         kind = (one.place, one.variant, str(one.exit), one.decided_by)
         total[kind] += one.num_requests

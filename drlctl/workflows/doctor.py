@@ -136,7 +136,8 @@ def _echo(count: int) -> list[float]:
     """Seconds of `count` round trips between two sockets of this process."""
     seconds = []
     with Context() as context, closing(context.router()) as router, closing(context.dealer(router.address)) as dealer:
-        here, there = Poller([dealer]), Poller([router])
+        here = Poller([dealer])
+        there = Poller([router])
         for sequence in range(count):
             started_s = time.perf_counter()
             until_s = started_s + ECHO_TIMEOUT_S

@@ -92,7 +92,9 @@ class _Shares:
     """The progress of the whole from that of its parts."""
 
     def __init__(self, progress: Progress, num_parts: int) -> None:
-        self._progress, self._shares, self._num_parts = progress, dict[int, float](), num_parts
+        self._progress = progress
+        self._shares = dict[int, float]()
+        self._num_parts = num_parts
 
     def of(self, index: int, part: Part) -> Progress:
         """The progress callback of one part."""
@@ -234,7 +236,8 @@ def _work_there(function: Function[Result], index: int, part: Part, files: Files
     if files is None:
         return _work_here(function, index, part, news)
     with tempfile.TemporaryDirectory(prefix="drlctl-") as temporary:
-        folder, seen = Path(temporary), dict[str, tuple[int, int]]()
+        folder = Path(temporary)
+        seen = dict[str, tuple[int, int]]()
         for name, content in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
@@ -252,7 +255,8 @@ def _changed_files(folder: Path, seen: dict[str, tuple[int, int]]) -> Files:
     """The files below the folder that are not in `seen`, which maps names to times and sizes and is updated."""
     changed = {}
     for path in sorted(path for path in folder.rglob("*") if path.is_file()):
-        name, status = str(path.relative_to(folder)), path.stat()
+        name = str(path.relative_to(folder))
+        status = path.stat()
         if seen.get(name) != (status.st_mtime_ns, status.st_size):
             seen[name] = status.st_mtime_ns, status.st_size
             changed[name] = path.read_bytes()

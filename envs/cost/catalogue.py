@@ -94,11 +94,14 @@ def regret(cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int
 
     The relative regret is (best cost of `chosen` - best cost of all) / best cost of all.
     """
-    total, worst, members = 0.0, 0.0, np.array(chosen)
+    total = 0.0
+    worst = 0.0
+    members = np.array(chosen)
     for costs in _sampled_costs(cost_model, samples, seed):
         best = np.maximum(costs.min(axis=0), _TINY_COST)
         losses = costs[members].min(axis=0) / best - 1
-        total, worst = total + float(losses.sum(dtype=np.float64)), max(worst, float(losses.max()))
+        total = total + float(losses.sum(dtype=np.float64))
+        worst = max(worst, float(losses.max()))
     return total / samples, worst
 
 
@@ -140,7 +143,8 @@ def _difficulty(cost_model: CostModel, num: int, rng: np.random.Generator) -> Fl
     The standard deviation is 1.5.  Half of the variance is common to all exits.
     """
     error = np.clip([[exit.error] for exit in cost_model.difficulty], 1e-3, 1 - 1e-3)
-    shared, own = rng.normal(0, 1.5 / math.sqrt(2), (1, num)), rng.normal(0, 1.5 / math.sqrt(2), (len(error), num))
+    shared = rng.normal(0, 1.5 / math.sqrt(2), (1, num))
+    own = rng.normal(0, 1.5 / math.sqrt(2), (len(error), num))
     return sigmoid(np.log(error / (1 - error)) + shared + own)
 
 
@@ -178,14 +182,14 @@ def _backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray
 def _sampled_costs(cost_model: CostModel, samples: int, seed: int) -> Iterator[FloatArray]:
     """Yield the costs of every decision in sampled states, in blocks float32 [D, n].  Unreachable decisions cost 1e9."""
     rng = np.random.default_rng(seed)
-    raw, prices = sample_states(cost_model, samples, rng), sample_prices(cost_model, samples, rng)
-    factors, per_s = {name: factor.astype(np.float32) for name, factor in prices.factors.items()}, prices.per_s.astype(np.float32)
+    raw = sample_states(cost_model, samples, rng)
+    prices = sample_prices(cost_model, samples, rng)
+    factors = {name: factor.astype(np.float32) for name, factor in prices.factors.items()}
+    per_s = prices.per_s.astype(np.float32)
     predictor = Predictor(cost_model, np.float32)
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
-    shares, firsts = (
-        np.array(cost_model.exit_path_share, np.float32)[:, None],
-        np.unique(cost_model.exit_path_decision, return_index=True)[1],
-    )
+    shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
+    firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]
     step = max(8, _BLOCK // cost_model.num_exit_paths)
     for start in range(0, samples, step):
         part = slice(start, start + step)

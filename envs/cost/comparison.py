@@ -44,7 +44,8 @@ class RequestComparer:
         predictor = self._predictor(ended.decision)
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
             return {}
-        model, path = predictor.cost_model, _exit_path(predictor.cost_model, ended)
+        model = predictor.cost_model
+        path = _exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(plain_state(observation)).latency_s[path, 0])
         more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
@@ -70,9 +71,11 @@ class RequestComparer:
         )
         quantities = _Quantities(outcome)
         if (predictor := self._predictor(ended.decision)) is not None:
-            model, path = predictor.cost_model, _exit_path(predictor.cost_model, ended)
+            model = predictor.cost_model
+            path = _exit_path(predictor.cost_model, ended)
             quantities = _Quantities(outcome, model.expected_error[path])
-            quantities.leakage, quantities.memory_bytes = model.leakage[path], int(model.memory_bytes[path])
+            quantities.leakage = model.leakage[path]
+            quantities.memory_bytes = int(model.memory_bytes[path])
         return float(price(self.cost_model.objective, quantities))
 
     def _predictor(self, decision: Decision | None) -> Predictor | None:

@@ -60,7 +60,8 @@ def exit_paths_of(profile: Profile, decision: Decision, split: str) -> list[Exit
 
 def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
     """bool [examples]: whether the answer is right for each example of the split if the request leaves at `exit`."""
-    variant, end = profile.variants[decision.variant], profile.exit_ends[exit]
+    variant = profile.variants[decision.variant]
+    end = profile.exit_ends[exit]
     right = read_bits(variant.correct[split][exit])
     codec = variant.codecs.get(decision.codec)
     if codec is not None and split in codec.correct:
@@ -82,7 +83,8 @@ def decoding_tier(decision: Decision) -> int:
 
 def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
     """`leaves`: bool [examples], those that leave at `exit`; None for all."""
-    variant, end = profile.variants[decision.variant], profile.exit_ends[exit]
+    variant = profile.variants[decision.variant]
+    end = profile.exit_ends[exit]
     p, q = (min(cut, end) for cut in decision.cuts)
     bounds = (0, p, q, end)
     seconds = [variant.compute_s(tier, bounds[i], bounds[i + 1]) for i, tier in enumerate(TIERS)]
@@ -130,7 +132,8 @@ def _codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, spl
 
 def _bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:
     """Mean size of the message with the tensors of a cut, or with the picture file."""
-    variant, codec = profile.variants[decision.variant], decision.codec
+    variant = profile.variants[decision.variant]
+    codec = decision.codec
     if cut == 0 and profile.files is not None and not is_for_pictures(codec):
         return HEADER_BYTES + profile.files.mean_bytes(split)
     return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])

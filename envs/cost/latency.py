@@ -55,12 +55,15 @@ _Columns = Mapping[str, FloatArray]
 
 
 def _limits() -> tuple[FloatArray, FloatArray]:
-    low, high = np.zeros((len(RAW_FIELDS), 1)), np.full((len(RAW_FIELDS), 1), MAX_COUNT)
+    low = np.zeros((len(RAW_FIELDS), 1))
+    high = np.full((len(RAW_FIELDS), 1), MAX_COUNT)
     for name, row in ROW.items():
         if name.endswith("_rate_bytes_per_s"):
-            low[row], high[row] = MIN_RATE_BYTES_PER_S, MAX_RATE
+            low[row] = MIN_RATE_BYTES_PER_S
+            high[row] = MAX_RATE
         elif name.endswith("_gap_s"):
-            low[row], high[row] = LEAST_GAP_S, MAX_SECONDS
+            low[row] = LEAST_GAP_S
+            high[row] = MAX_SECONDS
         elif name.endswith("_bytes"):
             high[row] = MAX_BYTES
         elif name.endswith("_s") and not name.endswith("_per_s"):
@@ -78,21 +81,26 @@ class Inputs:
         """[INPUTS, N]"""
         self.columns = self.rows[: len(COLUMNS)]
         low, high = _limits()
-        self._low, self._high = np.repeat(low, num, axis=1).astype(dtype), np.repeat(high, num, axis=1)
+        self._low = np.repeat(low, num, axis=1).astype(dtype)
+        self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
         self._raw = self._span(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._span("cloud_backlog_s", "edge_backlog_s")
         self._left = self._span("cloud_left", "edge_left")
-        self._rates, self._paces = self._span("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s"), self._span("uplink_pace", "wan_pace")
-        self._wan_then_uplink_pace, self._uplink_pace = self._paces[::-1], self._paces[0]
+        self._rates = self._span("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s")
+        self._paces = self._span("uplink_pace", "wan_pace")
+        self._wan_then_uplink_pace = self._paces[::-1]
+        self._uplink_pace = self._paces[0]
         self._outstanding = self._span("wan_outstanding_bytes", "uplink_outstanding_bytes")
         self._queues = self._span("wan_queue", "uplink_queue")
-        self._arrivals, self._log_rates = self.rows[INPUT["arrival_rate_per_s"]], self._span("uplink_log_rate", "wan_log_rate")
+        self._arrivals = self.rows[INPUT["arrival_rate_per_s"]]
+        self._log_rates = self._span("uplink_log_rate", "wan_log_rate")
         self._edge_then_device = self._span("edge_left", "device_backlog_s")
         self._arrivals_edge_then_device = self._span("arrivals_edge", "arrivals_device")
         self._queue_then_pace = self._span("uplink_queue", "uplink_pace")
         self._arrivals_queue_then_pace = self._span("arrivals_uplink", "arrivals_pace")
-        self._uplink_queue, self._overdue = self["uplink_queue"], self["uplink_overdue_s"]
+        self._uplink_queue = self["uplink_queue"]
+        self._overdue = self["uplink_overdue_s"]
         self._means = self._span("mean_uplink_rate_bytes_per_s", "recent_gap_s")
         self._log_means = self._span("mean_uplink_log_rate", "log_recent_gap")
 
@@ -169,7 +177,8 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     """
     uses = {name: fixed * flags for name, flags in uses_of(model).items()}
     used = {name: flags > 0 for name, flags in uses_of(model).items()}
-    one, overheads = row["one"], model.overheads
+    one = row["one"]
+    overheads = model.overheads
     at_uplink = column["device_s"] * one
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + column["edge_s"] * one

@@ -261,7 +261,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             for exit_path, owner in enumerate(self.exit_path_decision):
                 tier = decoding_tier(self.decisions[owner])
                 change[("device_s", "edge_s", "cloud_s")[tier]][exit_path] = self.files.decode_s_per_byte[tier]
-                change["uplink_bytes"][exit_path], change["wan_bytes"][exit_path] = tier > 0, tier > 1
+                change["uplink_bytes"][exit_path] = tier > 0
+                change["wan_bytes"][exit_path] = tier > 1
         return change
 
     @cached_property
@@ -299,7 +300,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 def allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
     """The valid decisions that send no more of a picture than the scenario allows."""
-    valid, limit = valid_decisions(profile, scenario.techniques), scenario.workload.max_similarity
+    valid = valid_decisions(profile, scenario.techniques)
+    limit = scenario.workload.max_similarity
     if limit >= 1:
         return valid
     measured = {name: info.reconstruction_ssim for name, info in profile.variants.items()}
@@ -349,7 +351,8 @@ def build_cost_model(
     exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in exit_paths_of(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
-    topology, job = scenario.topology, training_job(scenario, profile)
+    topology = scenario.topology
+    job = training_job(scenario, profile)
     return CostModel(
         model=profile.model,
         model_version=profile.model_version,
@@ -446,7 +449,8 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
 
 
 def _check_profile(profile: Profile, split: str) -> None:
-    stages, exits = profile.num_stages, len(profile.exit_ends)
+    stages = profile.num_stages
+    exits = len(profile.exit_ends)
     for name, variant in profile.variants.items():
         if split not in variant.accuracy:
             raise InvalidProfile(f"variant {name!r} has no accuracy on split {split!r}, only on {sorted(variant.accuracy)}")

@@ -114,7 +114,8 @@ class Timeline:
         self.waking = self.rows[_AT["waking"]]
         self.error_change[:] = self.waking[:] = 0.0
         self.charges = self.rows[_AT[CHARGES[0]] : _AT[CHARGES[-1]] + 1]
-        self.charges_by_decision, self.cost_by_decision = self.charges.transpose(1, 0, 2), self.cost[:, None]
+        self.charges_by_decision = self.charges.transpose(1, 0, 2)
+        self.cost_by_decision = self.cost[:, None]
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
         self.deadlines = Operand(self.inputs["deadline_s"], self.latency_s.shape)
         self.late: BoolArray = np.empty((num_rows, num), np.bool_)
@@ -136,7 +137,8 @@ class Predictor:
         """`dtype`: of the arithmetic.  `spare_rows`: number of rows that the caller can use after those of a Timeline."""
         self.cost_model = cost_model
         self.uses = uses_of(cost_model)
-        self._dtype, self._spare_rows = np.dtype(dtype), spare_rows
+        self._dtype = np.dtype(dtype)
+        self._spare_rows = spare_rows
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
@@ -230,7 +232,8 @@ class Predictor:
 
     def allowed(self, raw: RawState) -> BoolArray:
         """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""
-        edge, cloud = raw.edge_reachable > 0, raw.cloud_reachable > 0
+        edge = raw.edge_reachable > 0
+        cloud = raw.cloud_reachable > 0
         allowed: BoolArray = ((edge | self._without_uplink) & (cloud | self._without_wan)).T
         return allowed if raw.max_similarity is None else allowed & (self.cost_model.known_similarity <= raw.max_similarity[:, None])
 
@@ -249,7 +252,8 @@ class Predictor:
 
     def _components(self, timeline: Timeline) -> dict[str, FloatArray]:
         """The fields of Prediction for exit paths, [V, N]."""
-        model, inputs = self.cost_model, timeline.inputs
+        model = self.cost_model
+        inputs = timeline.inputs
         compute = {name: np.array(getattr(model, name))[:, None] for name in ("device_s", "edge_s", "cloud_s")}
         waits = np.diff(np.maximum.accumulate(timeline.late_s), axis=0, prepend=0.0)
         uplink_s = 2 * inputs["uplink_delay_s"] + model.overheads.uplink_s + model.result_bytes / model.uplink_down_bytes_per_s
@@ -277,7 +281,8 @@ class _FileEffects:
         assert cost_model.files is not None
         self._mean_bytes = cost_model.files.mean_bytes
         self.linear: FloatArray = file_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
-        change, nothing = cost_model.per_file_byte, np.zeros(cost_model.num_exit_paths)
+        change = cost_model.per_file_byte
+        nothing = np.zeros(cost_model.num_exit_paths)
         device = cost_model.compute_power, cost_model.radio_power
         joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
@@ -305,7 +310,8 @@ def expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     def each(name: str) -> FloatArray:
         return np.array(getattr(cost_model, name))[:, None] * one
 
-    uplink_bytes, answered = each("uplink_bytes"), one - miss
+    uplink_bytes = each("uplink_bytes")
+    answered = one - miss
     received_bytes = cost_model.result_bytes * uses_of(cost_model)["uplink"] * answered
     device = cost_model.compute_power, cost_model.radio_power
     joules: Any = request_energy_joules(*device, each("device_s"), uplink_bytes, sending, received_bytes) + waking_joules

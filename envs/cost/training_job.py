@@ -64,7 +64,8 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     def traits(self) -> JobTraits:
         """The constants that a controller needs."""
         initial_loss = float(self.convergence.loss(self.convergence.start(1))[0])
-        step_s, up_bytes = float(self.step_s), float(self.up_bytes)  # JSON writes an int differently, which would change digests
+        step_s = float(self.step_s)  # JSON writes an int differently, which would change digests
+        up_bytes = float(self.up_bytes)
         return JobTraits(taus=self.taus, tau=self.tau, step_s=step_s, up_bytes=up_bytes, initial_loss=initial_loss)
 
 

@@ -155,7 +155,8 @@ _REACHABLE = slice(ROW["edge_reachable"], ROW["cloud_reachable"] + 1)
 def _state_matrix(cost_model: CostModel) -> Float32Array:
     """[INPUTS, S]: every state field is linear in the input rows."""
     row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
-    usual_s, tail_s = cost_model.deadline_s, cost_model.radio_power.radio_states.tail_s
+    usual_s = cost_model.deadline_s
+    tail_s = cost_model.radio_power.radio_states.tail_s
     times = ("device_backlog", "edge_backlog", "cloud_backlog", "uplink_delay", "wan_delay", "edge_age", "cloud_age", "deadline")
     columns = {
         **{name: row[f"{name}_s"] / usual_s for name in (*times, "mean_edge_backlog")},
@@ -195,7 +196,8 @@ class _Limits:
 
     def __init__(self, model: CostModel, num: int) -> None:
         longest_s = np.float32(BOUND * model.deadline_s * (1 - _ROUNDING))
-        shape, num_times = (model.num_decisions, num), _TIMES.stop - _TIMES.start
+        shape = (model.num_decisions, num)
+        num_times = _TIMES.stop - _TIMES.start
         most = np.array([BOUND, BOUND, longest_s / SLACK_ZOOM], np.float32)[:, None, None]
         self.times = Operand(longest_s, (num_times, *shape)).refresh()
         self.costs_and_slack = Operand(most, (3, *shape)).refresh()
@@ -251,7 +253,8 @@ class Encoder:
 
     def _encode_requests(self, raw: RawState) -> Features:
         """Features without those of loading and of a training job."""
-        num, num_candidates = raw.matrix.shape[1], self.cost_model.num_decisions
+        num = raw.matrix.shape[1]
+        num_candidates = self.cost_model.num_decisions
         features = Features(
             np.empty((num, len(STATE_FIELDS)), np.float32),
             np.empty((num, num_candidates, len(CANDIDATE_FIELDS)), np.float32),
@@ -272,7 +275,8 @@ class Encoder:
 
     def _encode(self, raw: RawState, features: Features) -> None:
         """Fill `features`, whose mask is all ones."""
-        timeline, limits = self._predictor.run(raw), self._limits[raw.matrix.shape[1]]
+        timeline = self._predictor.run(raw)
+        limits = self._limits[raw.matrix.shape[1]]
         state, candidates, mask = features[:3]
         np.matmul(timeline.inputs.rows.T, self._state_matrix, out=state)
         np.minimum(state, limits.state, out=state)
@@ -288,7 +292,8 @@ class Encoder:
     def _complete(self, timeline: Timeline, limits: _Limits) -> None:
         """Add prior cost and slack, and clip."""
         rows = timeline.rows
-        costs_and_slack, times = rows[_COSTS_AND_SLACK], rows[_TIMES]
+        costs_and_slack = rows[_COSTS_AND_SLACK]
+        times = rows[_TIMES]
         _, prior_cost, slack = costs_and_slack
         with_queues = self._predictor.cost_with_queues(timeline)
         np.subtract(with_queues, np.minimum.reduce(with_queues, axis=0), out=prior_cost)

@@ -51,9 +51,11 @@ class JobEncoder:
     """Computes the features of one training job."""
 
     def __init__(self, traits: JobTraits, deadline_s: float) -> None:
-        self._traits, self._deadline_s = traits, deadline_s
+        self._traits = traits
+        self._deadline_s = deadline_s
         taus = np.array(traits.taus, np.float64)
-        self._log_taus, self._compute_s = np.log(taus), taus * traits.step_s
+        self._log_taus = np.log(taus)
+        self._compute_s = taus * traits.step_s
         self._prior_cost = PRIOR_COST * np.abs(np.log(taus / traits.tau))
 
     def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
@@ -66,7 +68,8 @@ class JobEncoder:
 
     def _unseen(self, num: int) -> Array:
         job = np.zeros((len(JOB_ROW), num))
-        job[JOB_ROW["tau"]], job[JOB_ROW["loss"]] = self._traits.tau, self._traits.initial_loss
+        job[JOB_ROW["tau"]] = self._traits.tau
+        job[JOB_ROW["loss"]] = self._traits.initial_loss
         return job
 
     def _state(self, job: Array) -> npt.NDArray[np.float32]:
@@ -88,10 +91,13 @@ class JobEncoder:
         return state
 
     def _taus(self, job: Array, raw: RawState) -> npt.NDArray[np.float32]:
-        num, num_taus = raw.matrix.shape[1], len(self._traits.taus)
+        num = raw.matrix.shape[1]
+        num_taus = len(self._traits.taus)
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)
         taus = np.empty((num, num_taus, len(TAU_FIELDS)))
-        taus[:, :, 0], taus[:, :, 1], taus[:, :, 6] = self._prior_cost, self._log_taus / 2, 1.0
+        taus[:, :, 0] = self._prior_cost
+        taus[:, :, 1] = self._log_taus / 2
+        taus[:, :, 6] = 1.0
         taus[:, :, 2] = (self._log_taus - np.log(job[JOB_ROW["tau"]])[:, None]) / 2
         taus[:, :, 3] = np.log1p(self._compute_s / self._deadline_s) / 2
         taus[:, :, 4] = np.log1p(send_s / self._deadline_s)[:, None] / 2

@@ -71,8 +71,10 @@ class LiveEpisode:
     def __init__(self, scenario: Scenario, seed: int, number: int, examples: Examples) -> None:
         self.requests = draw_requests(scenario.workload, seed, len(examples.labels))
         self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
-        self.number, self.seed = number, seed
-        self._perturbation, self._examples = scenario.workload.inputs, examples
+        self.number = number
+        self.seed = seed
+        self._perturbation = scenario.workload.inputs
+        self._examples = examples
         self.zero_s = 0.0
         self.next_request = self.next_background = 0
         self.num_ended = 0
@@ -142,12 +144,16 @@ class LiveSystem:
         `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
         """
         tiers = map(scenario.topology.tier, TIERS)
-        self._is_guest, self._fresh = is_guest, is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
-        self.scenario, self.job = scenario, job
+        self._is_guest = is_guest
+        self._fresh = is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
+        self.scenario = scenario
+        self.job = job
         self.other_devices = tuple(other_devices)
         """The systems of other devices on the same nodes."""
         self.num_requests = scenario.workload.num_requests
-        self._examples, self._profile, self._nodes = examples, profile, nodes
+        self._examples = examples
+        self._profile = profile
+        self._nodes = nodes
         self._judged = kind_of(manifest) if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answers whose tensors are needed to compute their quality; None for classes."""
         self._version = manifest.version
@@ -199,7 +205,8 @@ class LiveSystem:
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
-            self._current, self._started_seed = None, None
+            self._current = None
+            self._started_seed = None
         if self.job is not None:
             self.job.begin(self._number, tau)
         self._add_order(_EpisodeOrder(start=start, episode=episode))
@@ -217,7 +224,8 @@ class LiveSystem:
         """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""
         if self._current is None:
             raise SystemFailure("no request awaits a decision; call reset first")
-        current, self._current = self._current, None
+        current = self._current
+        self._current = None
         self._add_order(Decided(request_id=current.request_id, decision=decision))
         return self.wait()
 
@@ -228,7 +236,8 @@ class LiveSystem:
         """
         with self._changed:
             patience_s = self.scenario.workload.deadline_s + ANSWER_S
-            last_s, seen = time.perf_counter(), -1
+            last_s = time.perf_counter()
+            seen = -1
             while True:
                 self._raise_if_failed()
                 pending = self._next_pending()
@@ -238,7 +247,8 @@ class LiveSystem:
                 if self._episode is not None:
                     progress = self._episode.num_ended + self._episode.next_request + self._episode.next_background
                     if progress != seen:
-                        last_s, seen = time.perf_counter(), progress
+                        last_s = time.perf_counter()
+                        seen = progress
                     due_s = self._episode.next_at_s()
                     quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
                     if quiet_s > patience_s:
@@ -461,7 +471,8 @@ def launch_live(
     )
     other_devices: list[LiveSystem] = []
     try:
-        manifest, examples = load_manifest(model_dirs[0]), load_sample(model_dirs[0], split)
+        manifest = load_manifest(model_dirs[0])
+        examples = load_sample(model_dirs[0], split)
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
         for index in range(1, scenario.topology.num_devices):
             address = nodes.addresses[node_name("device", index)]

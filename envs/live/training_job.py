@@ -45,7 +45,10 @@ class LiveJob:
         """
         self.end()
         self._stopping.clear()
-        self._ready, self._error, self._records, self._decided_tau = False, None, {}, None
+        self._ready = False
+        self._error = None
+        self._records = {}
+        self._decided_tau = None
         job = msgspec.structs.replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
         self._thread = threading.Thread(target=self._watch, args=(job,), name="live-job", daemon=True)
         self._thread.start()
@@ -93,7 +96,8 @@ class LiveJob:
         """Decrease of the loss on the test split since the last call.  Raises SystemFailure if the job failed."""
         with self._changed:
             self._raise_if_failed()
-            drop, self._reported_loss = self._reported_loss - self._loss, self._loss
+            drop = self._reported_loss - self._loss
+            self._reported_loss = self._loss
             return drop
 
     def end(self) -> None:
@@ -142,7 +146,8 @@ class LiveJob:
 
     def _send_tau(self, session: FitSession) -> None:
         with self._changed:
-            tau, self._decided_tau = self._decided_tau, None
+            tau = self._decided_tau
+            self._decided_tau = None
         if tau is not None:
             session.set_tau(tau)
 

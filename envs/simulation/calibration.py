@@ -151,8 +151,12 @@ def check_calibration(profile: Profile, scenario: Scenario, live: System) -> lis
 
     They run the full model on each tier, cut between device and edge if that can meet the deadline, and with a codec for the input.
     """
-    variant, end, seed = profile.full_variant, profile.num_stages, CALIBRATION_SEED + 1
-    info, decisions, cut = profile.variants[variant], list(profile.on_each_tier(variant)), profile.narrowest_cut(variant)
+    variant = profile.full_variant
+    end = profile.num_stages
+    seed = CALIBRATION_SEED + 1
+    info = profile.variants[variant]
+    decisions = list(profile.on_each_tier(variant))
+    cut = profile.narrowest_cut(variant)
     if cut and info.cut_bytes[cut] / profile.uplink.rate_bytes_per_s < scenario.workload.deadline_s:
         decisions.append(msgspec.structs.replace(decisions[1], cuts=(cut, end)))
     if info.codecs:

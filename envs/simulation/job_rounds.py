@@ -24,12 +24,14 @@ class JobRounds:
     """One training job in each of N environments.  Arrays are [N] unless stated otherwise."""
 
     def __init__(self, job: TrainingJob, num_envs: int, tau: TauSpec | None = None) -> None:
-        self.job, self.num_envs = job, num_envs
+        self.job = job
+        self.num_envs = num_envs
         self.restart(tau)
 
     def restart(self, tau: TauSpec | None) -> None:
         """Start the job anew in all environments.  `tau`: the rule that sets tau; None: decisions set it."""
-        job, num_envs = self.job, self.num_envs
+        job = self.job
+        num_envs = self.num_envs
         self._may_decide = tau is None or tau.rule == "decided"
         self._tau = np.full(num_envs, job.tau if tau is None else tau.tau)
         self._adaptive: AdaptiveTau | None = None
@@ -70,14 +72,16 @@ class JobRounds:
 
         If the weights diverged, the next round begins with the weights of this one.
         """
-        job, model = self.job, self.job.convergence
+        job = self.job
+        model = self.job.convergence
         before = ConvergenceState(self.progress.mean[:, envs], self.progress.variance[:, envs])
         drift: np.ndarray = np.clip(np.nan_to_num(model.drift(before, self.tau_now[envs], job.learning_rate)), 0.0, 1.0)
         after = model.step(before, self.tau_now[envs], job.learning_rate, job.num_clients)
         loss = model.loss(after)
         finite = np.isfinite(loss)
         kept = envs[finite]
-        self.progress.mean[:, kept], self.progress.variance[:, kept] = after.mean[:, finite], after.variance[:, finite]
+        self.progress.mean[:, kept] = after.mean[:, finite]
+        self.progress.variance[:, kept] = after.variance[:, finite]
         self.loss[kept] = loss[finite]
         self.num_rounds[envs] += 1
         self.num_steps[envs] += self.tau_now[envs]

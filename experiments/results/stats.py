@@ -89,7 +89,8 @@ def saving_interval(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], t
         return None
     own, other = sums / sums.mean(axis=1, keepdims=True)
     half = _half_width(own - other, PAIRED_SKEWNESS, [means / means.mean() - 1 for means in trainings])
-    ratio, factor = float(np.divide(*sums.sum(axis=1))), math.exp(half)
+    ratio = float(np.divide(*sums.sum(axis=1)))
+    factor = math.exp(half)
     return Estimate(mean=1 - ratio, low=1 - ratio * factor, high=1 - ratio / factor)
 
 

@@ -46,7 +46,8 @@ def for_evaluation(scenario: Scenario) -> Scenario:
 
     Raises InvalidInput if the number of seeds is no multiple of the number of devices, which run different seeds at the same time.
     """
-    num_seeds, num_devices = len(scenario.evaluation.seeds), scenario.topology.num_devices
+    num_seeds = len(scenario.evaluation.seeds)
+    num_devices = scenario.topology.num_devices
     if num_seeds % num_devices:
         raise InvalidInput(f"{num_devices} devices run different seeds: give a multiple of {num_devices} seeds, got {num_seeds}")
     workload = msgspec.structs.replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
@@ -115,7 +116,8 @@ class EpisodeRunner:
 
     def _discard(self) -> None:
         """Close the running system, if there is one.  An error in closing it is logged."""
-        system, self._system = self._system, None
+        system = self._system
+        self._system = None
         try:
             if system is not None:
                 system.close()

@@ -13,7 +13,8 @@ def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
     return "+".join(tier for tier, start, stop in zip(TIERS, bounds, bounds[1:], strict=False) if stop > start)
 
 
-DEVICE_ONLY, INNER_CUT = "device only", "inner cut"
+DEVICE_ONLY = "device only"
+INNER_CUT = "inner cut"
 
 
 def choice(decision: Decision, tiers: str) -> str:

@@ -186,6 +186,7 @@ def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation:
     except NoDecision:
         if fallback is None:
             raise
-        decision, stood_in = fallback.decide(observation), True
+        decision = fallback.decide(observation)
+        stood_in = True
     decision_s = time.perf_counter() - started_s
     return TimedDecision(observation=observation, decision=decision, decision_s=decision_s, fallback=stood_in)

@@ -75,7 +75,8 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
 def load_examples(directory: Path, split: str) -> Examples:
     """A split, "validation" or "test". Raises UnknownModel if it is missing or the file is corrupt."""
     with _opened(directory) as arrays:
-        images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
+        images = arrays[f"{split}_images"]
+        labels = arrays[f"{split}_labels"]
         if f"{split}_file_ends" in arrays:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
             channels, height, width, resize = arrays[f"{split}_frame"].tolist()
@@ -107,7 +108,8 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
         if isinstance(part.images, PictureFiles):
-            files, frame = part.images.files, part.images.frame
+            files = part.images.files
+            frame = part.images.frame
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
             arrays[f"{split}_file_ends"] = np.cumsum([len(file) for file in files])
             arrays[f"{split}_frame"] = np.array([part.images.channels, frame.height, frame.width, frame.spec.resize])

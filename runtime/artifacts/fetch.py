@@ -64,7 +64,8 @@ def fetch_file(session: Session, file: StoredFile, store: ArtifactStore) -> None
 
 
 def _receive(session: Session, file: StoredFile) -> bytes:
-    data, timer = bytearray(), RetransmissionTimer(AGAIN_S)
+    data = bytearray()
+    timer = RetransmissionTimer(AGAIN_S)
     while True:
         chunk, tensors = _ask(session, ChunkQuery(sha256=file.sha256, offset=len(data)), Chunk, file.sha256, timer, len(data))
         due = min(CHUNK_BYTES, file.num_bytes - len(data))
@@ -82,7 +83,8 @@ def _ask(
     until_s = time.perf_counter() + ANSWER_S
     timer.send(time.perf_counter())
     session.send(query)
-    trouble, refused = "did not answer", False
+    trouble = "did not answer"
+    refused = False
     while (now_s := time.perf_counter()) < until_s:
         received = session.receive(min(AGAIN_S if refused else timer.wait_s, until_s - now_s))
         if received is None:
@@ -95,7 +97,8 @@ def _ask(
             timer.answered(time.perf_counter())
             return answer, tensors
         if isinstance(answer, NotHere) and answer.name == name:
-            trouble, refused = answer.message, True
+            trouble = answer.message
+            refused = True
             if answer.reason not in TEMPORARY:
                 raise UnknownModel(f"{session.address} cannot deliver {name[:MAX_NAME_CHARS]}: {trouble}")
     raise PeerLost(f"{session.address} did not deliver {name[:MAX_NAME_CHARS]} within {ANSWER_S:g} s: {trouble}")

@@ -290,12 +290,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return 0.0
         if not decision.early_exit:
             return self.reference_s(decision.variant, start, stop, decision.exit if stop == self.end(decision) else None)
-        info, expected_s, position, staying = self.variants[decision.variant], 0.0, 0, 1.0
+        info = self.variants[decision.variant]
+        expected_s = 0.0
+        position = 0
+        staying = 1.0
         for exit, end in enumerate(self.exit_ends[: decision.exit + 1]):
             reached_s = sum(info.stage_reference_s[max(position, start) : min(end, stop)])
             if start < end <= stop:
                 reached_s += info.head_reference_s[exit]
-            expected_s, position = expected_s + staying * reached_s, end
+            expected_s = expected_s + staying * reached_s
+            position = end
             staying -= info.exit_shares[exit]
         return expected_s
 

@@ -45,7 +45,9 @@ class ArtifactStore:
     """
 
     def __init__(self, directory: Path, max_bytes: int, folders: Sequence[Path] = (), clock_ns: Callable[[], int] = time.time_ns) -> None:
-        self._directory, self._max_bytes, self._clock_ns = directory, max_bytes, clock_ns
+        self._directory = directory
+        self._max_bytes = max_bytes
+        self._clock_ns = clock_ns
         self._in_folders: dict[str, Path] = {}
         self._held: dict[Hashable, frozenset[str]] = {}
         self._lock = threading.Lock()
@@ -171,7 +173,8 @@ class StoredModel:
     """A model whose files are in a store, as the source of an Engine."""
 
     def __init__(self, manifest: Manifest, store: ArtifactStore) -> None:
-        self.manifest, self._store = manifest, store
+        self.manifest = manifest
+        self._store = store
 
     def read(self, file: StoredFile) -> bytes:
         """The verified content of a file. Raises MissingFile."""

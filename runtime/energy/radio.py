@@ -60,7 +60,8 @@ def active_joules(power: RadioPower, transmission: Transmission) -> float:
 def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
     """(seconds of promotion, marginal joules of promotion and tail) of a transmission `idle_s` after the last: finite floats or arrays."""
     is_asleep = idle_s > states.tail_s
-    promotion_s, tail_s = is_asleep * states.promotion_s, is_asleep * states.tail_s + (1 - is_asleep) * idle_s
+    promotion_s = is_asleep * states.promotion_s
+    tail_s = is_asleep * states.tail_s + (1 - is_asleep) * idle_s
     return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
 
 

@@ -47,10 +47,12 @@ class ShortestDurations:
 
 def least_s(again: Callable[[], float]) -> float:
     """The shortest duration of up to WARM_TIMES runs. Stops after WARM_S in total, but not before the first run."""
-    least, spent_s = math.inf, 0.0
+    least = math.inf
+    spent_s = 0.0
     for _ in range(WARM_TIMES):
         took_s = again()
-        least, spent_s = min(least, took_s), spent_s + took_s
+        least = min(least, took_s)
+        spent_s = spent_s + took_s
         if spent_s >= WARM_S:
             break
     return least

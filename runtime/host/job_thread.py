@@ -21,7 +21,9 @@ class JobThread(Generic[Job, Result]):
     def __init__(
         self, name: str, perform: Callable[[Job], Result | None], wake: Callable[[], None], done: deque[Result] | None = None
     ) -> None:
-        self._name, self._perform, self._wake = name, perform, wake
+        self._name = name
+        self._perform = perform
+        self._wake = wake
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self.done: deque[Result] = done if done is not None else deque()

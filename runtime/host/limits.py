@@ -35,7 +35,8 @@ def processor_limit(system: Path = SYSTEM) -> float:
     shares = [math.inf]
     for group in _groups("cpu", system):
         quota, _, period = _read(group / "cpu.max").partition(" ")
-        quota, period = quota or _read(group / "cpu.cfs_quota_us"), period or _read(group / "cpu.cfs_period_us")
+        quota = quota or _read(group / "cpu.cfs_quota_us")
+        period = period or _read(group / "cpu.cfs_period_us")
         if quota.isdecimal() and period.isdecimal():  # "max" and -1 mean no limit
             shares.append(int(quota) / int(period))
     return min(shares)

@@ -53,7 +53,8 @@ def least_disturbed(measure: Callable[[], T], max_attempts: int, meter: Callable
     """
     attempts: list[tuple[T, float | None]] = []
     while len(attempts) < max_attempts:
-        running, began_s = meter(), time.perf_counter()
+        running = meter()
+        began_s = time.perf_counter()
         answer = measure()
         attempts.append((answer, running.fraction()))
         if not is_disturbed(attempts[-1][1]) or time.perf_counter() - began_s > LONG_S:

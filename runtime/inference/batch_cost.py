@@ -35,7 +35,8 @@ def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int) -> floa
     rng = np.random.default_rng(0)
     rows = [random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
     run_whole = partial(engine.run_batch, variant, 0, engine.manifest.num_stages, len(engine.manifest.exit_ends) - 1)
-    rounds, began_s = list[list[float]](), time.perf_counter()
+    rounds = list[list[float]]()
+    began_s = time.perf_counter()
     while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):
         rounds.append([timeit(partial(run_whole, rows[:size]), number=1) for size in sizes])
     fastest_s = np.array(rounds[1:]).min(axis=0)  # the first round creates the session and warms it up

@@ -16,7 +16,8 @@ def roc_auc(scores: np.ndarray, targets: np.ndarray) -> float | None:
     None unless there are both. Source: the Mann-Whitney statistic, Hanley & McNeil, Radiology 1982.
     """
     positive = targets.astype(bool)
-    num_positive, num_negative = int(positive.sum()), int((~positive).sum())
+    num_positive = int(positive.sum())
+    num_negative = int((~positive).sum())
     if not num_positive or not num_negative:
         return None
     _, inverse, counts = np.unique(scores, return_inverse=True, return_counts=True)

@@ -63,10 +63,12 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) ->
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     """F1 score of found objects [N, 6], the most confident first.  Each may match one expected object of its class."""
-    found, expected = found[found[:, 5] > 0], expected[expected[:, 5] > 0]
+    found = found[found[:, 5] > 0]
+    expected = expected[expected[:, 5] > 0]
     if not len(found) or not len(expected):
         return float(len(found) == len(expected))
-    overlaps, num_matched = _overlaps(found, expected), 0
+    overlaps = _overlaps(found, expected)
+    num_matched = 0
     for row in overlaps:
         if row.max() >= MIN_IOU:
             num_matched += 1
@@ -78,7 +80,8 @@ def _without_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
     """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely first."""
     kept = [found[:0]]
     while len(found):
-        best, rest = found[:1], found[1:]
+        best = found[:1]
+        rest = found[1:]
         kept.append(best.copy())  # a view would keep all remaining rows in memory
         found = rest[_overlaps(best, rest)[0] <= max_overlap]
     return np.vstack(kept)
@@ -110,7 +113,8 @@ def _yolov5(size: Size, output: np.ndarray) -> np.ndarray:
 
 def _yolox(size: Size, output: np.ndarray) -> np.ndarray:
     """Centres are relative to their cell, and sizes are logarithms.  Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1."""
-    rows, cells = _table(output), yolo_cells(size)
+    rows = _table(output)
+    cells = yolo_cells(size)
     strides = cells[:, 2:]
     return _yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
 

@@ -55,7 +55,8 @@ def calibrate_thresholds(
     The search is exact for two exits, and for more within MAX_CASES. Else all thresholds but that of the last early exit are quantiles.
     Equal costs are decided by accuracy. Raises InvalidInput if shapes do not match.
     """
-    entropies, correct = np.asarray(entropies, dtype=np.float64), np.asarray(correct, dtype=np.int64)
+    entropies = np.asarray(entropies, dtype=np.float64)
+    correct = np.asarray(correct, dtype=np.int64)
     costs = np.asarray(exit_costs, dtype=np.float64)
     _check(entropies, correct, costs, max_accuracy_loss)
     num_exits, num_examples = entropies.shape
@@ -79,7 +80,8 @@ def _best_inner(
     this one, so cumulative sums give cost and number correct for all thresholds.
     """
     taken = take_exits(entropies[: len(outer) + 1], outer)
-    left, staying = np.flatnonzero(taken < len(outer)), np.flatnonzero(taken == len(outer))
+    left = np.flatnonzero(taken < len(outer))
+    staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
     counts, thresholds = _thresholds(entropies[-2, order])
@@ -149,7 +151,9 @@ def run_segment(
 
     Raises like `Engine.run`.
     """
-    manifest, position, spent_s = engine.manifest, start, 0.0
+    manifest = engine.manifest
+    position = start
+    spent_s = 0.0
     current = list(tensors)
     for candidate in early:
         end = manifest.exit_ends[candidate]

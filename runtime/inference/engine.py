@@ -154,7 +154,9 @@ class Engine:
 
     def _graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
         """A segment with its weights. Raises UnknownModel."""
-        info, name, weights = self._info(variant), f"{self.manifest.model}/{variant}", {}
+        info = self._info(variant)
+        name = f"{self.manifest.model}/{variant}"
+        weights = {}
         if segment.weights:
             values = self._shared_weights(variant, info)
             if not values.keys() >= set(segment.weights):

@@ -88,7 +88,8 @@ class StreamFilter(Generic[A]):
     def processed(self, result: FilterResult, answer: A) -> None:
         """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
-            self._reference, self.answer = result, answer
+            self._reference = result
+            self.answer = answer
 
     def _reason(self, differs: float, age_s: float) -> Reason:
         if age_s >= self._config.max_age_s:

@@ -29,7 +29,8 @@ def contrast(picture: np.ndarray) -> float:
 
 def edge_density(picture: np.ndarray) -> float:
     """Share of horizontal and vertical neighbours with an edge between them, 0..1; 0 for a single pixel."""
-    down, across = np.abs(picture[1:] - picture[:-1]), np.abs(picture[:, 1:] - picture[:, :-1])
+    down = np.abs(picture[1:] - picture[:-1])
+    across = np.abs(picture[:, 1:] - picture[:, :-1])
     num_edges = np.count_nonzero(down >= EDGE_STEP) + np.count_nonzero(across >= EDGE_STEP)
     return num_edges / (down.size + across.size) if down.size + across.size else 0.0
 
@@ -107,13 +108,15 @@ def block_means(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarr
     The grid has at most one cell per pixel. The side lengths of cells differ by at most one pixel.
     """
     *lead, height, width = planes.shape
-    rows, columns = min(height, num_rows), min(width, num_columns)
+    rows = min(height, num_rows)
+    columns = min(width, num_columns)
     values = planes.astype(np.float32)
     if height % rows == 0 and width % columns == 0:  # takes half the time of the general case
         strips = values.reshape(*lead, rows, height // rows, width).sum(axis=-2)
         even: np.ndarray = strips.reshape(*lead, rows, columns, width // columns).mean(axis=-1) / np.float32(height // rows)
         return even
-    row_edges, column_edges = np.arange(rows + 1) * height // rows, np.arange(columns + 1) * width // columns
+    row_edges = np.arange(rows + 1) * height // rows
+    column_edges = np.arange(columns + 1) * width // columns
     sums = np.add.reduceat(np.add.reduceat(values, row_edges[:-1], axis=-2), column_edges[:-1], axis=-1)
     means: np.ndarray = sums / np.outer(np.diff(row_edges), np.diff(column_edges)).astype(np.float32)
     return means

@@ -51,7 +51,8 @@ def fit_logistic(features: np.ndarray, targets: np.ndarray, l2: float) -> Logist
         raise InvalidInput(f"expected finite features [N, F] and targets [N], got {features.shape} and {targets.shape}")
     if not l2 > 0:
         raise InvalidInput(f"l2 must be > 0, got {l2!r}")
-    mean, scale = features.mean(axis=0), features.std(axis=0)
+    mean = features.mean(axis=0)
+    scale = features.std(axis=0)
     scale = np.where(scale > 1e-12, scale, 1.0)
     smooth = _smoothed(targets)
     bias = math.log(smooth.mean() / (1 - smooth.mean()))
@@ -94,7 +95,8 @@ def _minimise(design: np.ndarray, targets: np.ndarray, ridge: np.ndarray, start:
     def loss(at: np.ndarray) -> float:
         return len(targets) * log_loss(design @ at, targets) + 0.5 * float(ridge @ at**2)
 
-    point, value = start, loss(start)
+    point = start
+    value = loss(start)
     for _ in range(_MAX_STEPS):
         probability = sigmoid(design @ point)
         gradient = design.T @ (probability - targets) + ridge * point
@@ -103,7 +105,8 @@ def _minimise(design: np.ndarray, targets: np.ndarray, ridge: np.ndarray, start:
         length = 1.0
         while loss(point - length * step) > value and length > _TOLERANCE:
             length /= 2
-        point, last = point - length * step, value
+        point = point - length * step
+        last = value
         value = loss(point)
         if last - value <= _TOLERANCE * max(1.0, abs(last)):
             break

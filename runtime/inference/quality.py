@@ -57,7 +57,8 @@ class Kind(NamedTuple):
 
 def kind_of(manifest: Manifest) -> Kind:
     """The kind of a model's answers.  It summarises all outputs of an exit, and raises InvalidInput if they are of another kind."""
-    kind, reading = KINDS[manifest.answer], manifest.reading
+    kind = KINDS[manifest.answer]
+    reading = manifest.reading
 
     def summarise(outputs: Sequence[np.ndarray]) -> np.ndarray:
         if manifest.answer == BOXES:

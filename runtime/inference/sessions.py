@@ -63,7 +63,8 @@ class ProviderSession:
     """
 
     def __init__(self, graph: Graph, providers: Sequence[str]) -> None:
-        self._graph, self._providers = graph, tuple(providers)
+        self._graph = graph
+        self._providers = tuple(providers)
         self._changing = threading.Lock()
         self.missing: set[str] = set()
         """Providers that this host does not have."""
@@ -91,7 +92,8 @@ class ProviderSession:
         return outputs
 
     def _use(self, provider: str, session: ort.InferenceSession) -> None:
-        self.session, self.provider = session, provider
+        self.session = session
+        self.provider = provider
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1]:
@@ -170,13 +172,15 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
         return (CPU,)
     reference = open_session(graph, CPU)
     feed = _trial_feed(reference, graph)
-    expected, times_s = reference.run(None, feed), {CPU: _fastest_run_s(reference, feed)}
+    expected = reference.run(None, feed)
+    times_s = {CPU: _fastest_run_s(reference, feed)}
     for name, device in found:
         provider = f"{name}:{device}" if device else name
         try:
             with _silent():
                 session = open_session(graph, provider)
-            close, run_s = _is_close(session.run(None, feed), expected), _fastest_run_s(session, feed)
+            close = _is_close(session.run(None, feed), expected)
+            run_s = _fastest_run_s(session, feed)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             log.info("%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
             continue

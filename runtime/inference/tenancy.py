@@ -129,8 +129,10 @@ class TokenBucket:
     """
 
     def __init__(self, rate: float, burst: float) -> None:
-        self._rate, self._burst = rate, burst
-        self._level, self._filled_at_s = burst, -math.inf
+        self._rate = rate
+        self._burst = burst
+        self._level = burst
+        self._filled_at_s = -math.inf
 
     def wait_s(self, amount: float, at_s: float) -> float:
         """Seconds until `amount` is available; 0 if it is now, infinite if it never will be."""

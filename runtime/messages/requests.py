@@ -55,7 +55,8 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
     def label(self) -> str:
         """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last."""
         p, q = self.cuts
-        early, codec = "<" if self.early_exit else "", "" if self.codec == "identity" else f" {self.codec}"
+        early = "<" if self.early_exit else ""
+        codec = "" if self.codec == "identity" else f" {self.codec}"
         return f"{self.variant} x{early}{self.exit} d{p}-e{q}{codec}"
 
 

@@ -57,7 +57,8 @@ def fit_difficulty(directory: Path) -> FittedDifficulty:
             " set techniques.difficulty = false"
         )
     features = {split: _features(directory, split) for split in ("validation", "test")}
-    fitted, exits = [], []
+    fitted = []
+    exits = []
     for variant in manifest.variants:
         wrong = {split: load_exit_results(directory, split, variant).correct == 0 for split in features}
         for exit in range(len(manifest.exit_ends)):
@@ -88,7 +89,8 @@ def ensure_difficulty(directory: Path) -> DifficultyPredictor:
 def read_difficulty(directory: Path) -> DifficultyPredictor:
     """Load the predictor of a model.  Raises InvalidPredictor if it is missing or was fitted to other weights."""
     path = directory / DIFFICULTY_NAME
-    predictor, manifest = load_difficulty(path), load_manifest(directory)
+    predictor = load_difficulty(path)
+    manifest = load_manifest(directory)
     if predictor.card.version != manifest.version:
         raise InvalidPredictor(f"{path} was fitted to another version of {manifest.model!r}; fit it again with `drlctl profile`")
     return predictor

@@ -66,7 +66,8 @@ def _unpacked(archive: Path, name: str) -> Path:
             unfinished = folder.with_suffix(".unpacking")
             with tarfile.open(archive) as packed:
                 for member in packed:
-                    path, content = below(unfinished, member.name), packed.extractfile(member)
+                    path = below(unfinished, member.name)
+                    content = packed.extractfile(member)
                     if path is not None and content is not None:  # a file, and inside the folder
                         path.parent.mkdir(parents=True, exist_ok=True)
                         path.write_bytes(content.read())

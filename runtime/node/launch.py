@@ -56,7 +56,9 @@ class Process:
         """`log`: file for its standard error output; None: a temporary file."""
         require_posix()
         self.name = name
-        self._argv, self._timeout_s, self._log = argv, timeout_s, log
+        self._argv = argv
+        self._timeout_s = timeout_s
+        self._log = log
         self._start()
 
     def _start(self) -> None:
@@ -174,7 +176,8 @@ class RunningNodes:
         self.upstreams: dict[str, str] = {}
         """Name -> name of the node above; empty for the cloud."""
         self._configs: dict[str, NodeConfig] = {}
-        self._entry, self._logs = entry, logs
+        self._entry = entry
+        self._logs = logs
         self._directory = tempfile.TemporaryDirectory(prefix="drlctl-")
 
     @property
@@ -201,7 +204,8 @@ class RunningNodes:
         """Start one more node below the node `above`. Raises SystemFailure."""
         config = msgspec.structs.replace(config, upstream=self.addresses.get(above, ""))
         self.processes[config.name] = process = launch_node(config, self.directory, self._entry, self._logs)
-        self.addresses[config.name], self.upstreams[config.name] = str(process.ready["address"]), above
+        self.addresses[config.name] = str(process.ready["address"])
+        self.upstreams[config.name] = above
         self._configs[config.name] = msgspec.structs.replace(config, listen=self.addresses[config.name])
 
     def restart(self, name: str) -> None:

@@ -25,7 +25,8 @@ from drlctl.runtime.transport.sockets import Context
 
 SEARCH_S = 30.0
 """Longest search of a device for an edge from which to fetch its models."""
-OFFER_S, SEARCH_PAUSE_S = 1.0, 0.1
+OFFER_S = 1.0
+SEARCH_PAUSE_S = 0.1
 
 
 class Provision(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +87,8 @@ def edge_with(models: Collection[str], context: Context, edges: Callable[[], Seq
 
     Raises PeerLost after SEARCH_S.
     """
-    until_s, troubles = time.monotonic() + SEARCH_S, dict[str, str]()
+    until_s = time.monotonic() + SEARCH_S
+    troubles = dict[str, str]()
     while time.monotonic() < until_s:
         for address in edges():
             try:

@@ -102,7 +102,8 @@ class Service:
             error = "it does not trust the old edge: run `drlctl keys allow NAME KEY --role edge` on its host"
         if error:
             return [Send(target="down", peer=peer, message=TakenOver(request_id=query.request_id, phase="failed", error=error))]
-        self._copy, self._loads = TakenOver(request_id=query.request_id, phase="copying", last=query.after or 0), []
+        self._copy = TakenOver(request_id=query.request_id, phase="copying", last=query.after or 0)
+        self._loads = []
         job = CopyService(source=query.source, with_models=query.after is None, after=self._copy.last if self._node.cache.in_use else None)
         notes = [Note(text="a service is taken over", details={"from": query.source})] if job.with_models else []
         return [*notes, job, Send(target="down", peer=peer, message=self._copy)]
@@ -122,7 +123,8 @@ class Service:
 
     def _host(self, event: ModelCopied, copy: TakenOver) -> list[Instruction]:
         """Serve the model, and load as much as fits beside what is in memory: first the variants that the old edge has loaded."""
-        manifest, loading = event.manifest, self._node.distribution.loading
+        manifest = event.manifest
+        loading = self._node.distribution.loading
         if manifest.model not in self._node.models.names:
             self._node.models.add(manifest)
             self._node.cache.add(manifest)

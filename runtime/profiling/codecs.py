@@ -44,7 +44,8 @@ def profile_codecs(
     slower = slower_than_reference(engine, variant, measured)
     profiles = {}
     for codec in codecs:
-        sizes, seconds = list(measured.cut_bytes), np.zeros((2, len(measured.cut_bytes)))
+        sizes = list(measured.cut_bytes)
+        seconds = np.zeros((2, len(measured.cut_bytes)))
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
             sizes[cut] = round(float(np.mean([work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
@@ -91,7 +92,9 @@ def _correct(
     engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...]
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
-    ends, kind, lossy = engine.manifest.exit_ends, kind_of(engine.manifest), [codec for codec in cuts if not is_lossless(codec)]
+    ends = engine.manifest.exit_ends
+    kind = kind_of(engine.manifest)
+    lossy = [codec for codec in cuts if not is_lossless(codec)]
     right = {codec: np.array([[[bit == "1" for bit in line] for line in plain]] * (ends[-1] + 1)) for codec in lossy}
     last = max((cut for codec in lossy for cut in cuts[codec]), default=0)
 

@@ -25,7 +25,8 @@ from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_INSPECTIONS = 200
-SMALL_BYTES, LARGE_BYTES = 1 << 10, 1 << 18
+SMALL_BYTES = 1 << 10
+LARGE_BYTES = 1 << 18
 
 
 def measure_lookup_s(inputs: Sequence[np.ndarray], slowdown: float) -> float:
@@ -54,7 +55,9 @@ def profile_difficulty(model_dir: Path, slowdown: float) -> DifficultyProfile | 
     """Fit the model's difficulty predictor, and record its predictions for all examples; None if it has too few, or cannot have one."""
     if not supports_difficulty(load_manifest(model_dir)) or len(load_sample(model_dir, "validation").labels) < NUM_FOLDS:
         return None
-    fitted, examples, manifest = fit_difficulty(model_dir), load_sample(model_dir, "test"), load_manifest(model_dir)
+    fitted = fit_difficulty(model_dir)
+    examples = load_sample(model_dir, "test")
+    manifest = load_manifest(model_dir)
     inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
     file_for = manifest if examples.file_bytes() is not None else None
     return DifficultyProfile(

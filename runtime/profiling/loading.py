@@ -23,7 +23,8 @@ from drlctl.runtime.profiling.profile import LoadingProfile, VariantLoading
 
 REPEATS = 5
 """Number of measurements, of which the median counts."""
-SMALL_BYTES, LARGE_BYTES = 1 << 12, 1 << 22
+SMALL_BYTES = 1 << 12
+LARGE_BYTES = 1 << 22
 
 
 def measure_loading(model_dir: Path) -> LoadingProfile:
@@ -63,7 +64,8 @@ def _measure_variant(model_dir: Path, manifest: Manifest, variant: str) -> Varia
 
 def _time_segments(engine: Engine, variant: str) -> list[float]:
     """Seconds to load the first stage with the weights, then all stages as one segment, then each stage alone."""
-    num_stages, last = engine.manifest.num_stages, len(engine.manifest.exit_ends) - 1
+    num_stages = engine.manifest.num_stages
+    last = len(engine.manifest.exit_ends) - 1
     stages = [(stage, stage + 1, last if stage + 1 == num_stages else None) for stage in range(num_stages)]
 
     def load_s(start: int, stop: int, exit: int | None) -> float:

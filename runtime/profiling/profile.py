@@ -178,7 +178,8 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 def tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, int], ...]:
     """(tier, start, stop) for each tier: its part of the first `end` stages."""
-    p, q = min(cuts[0], end), min(cuts[1], end)
+    p = min(cuts[0], end)
+    q = min(cuts[1], end)
     return ("device", 0, p), ("edge", p, q), ("cloud", q, end)
 
 
@@ -366,7 +367,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     def on_each_tier(self, variant: str) -> tuple[Decision, ...]:
         """Device-only, edge-only and cloud-only with the last exit of a variant."""
-        end, exit = self.num_stages, len(self.exit_ends) - 1
+        end = self.num_stages
+        exit = len(self.exit_ends) - 1
         return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
 
     def narrowest_cut(self, variant: str) -> int:

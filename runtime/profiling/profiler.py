@@ -79,7 +79,8 @@ def measure_profile(
             with Session(context, addresses[tier]) as session:
                 times[tier], stolen[tier] = least_disturbed(partial(_time_variants, session, manifest), max_attempts)
                 status = session.status()
-                memory_bytes[tier], providers[tier] = status.telemetry[0].memory_bytes, status.providers
+                memory_bytes[tier] = status.telemetry[0].memory_bytes
+                providers[tier] = status.providers
             stages_s, heads_s = times[tier].get("fp32") or times[tier][min(manifest.variants)]
             machines[tier] = Machine(
                 full_model_s=sum(stages_s) + heads_s[-1],
@@ -138,7 +139,8 @@ def _time_variant(session: Session, manifest: Manifest, variant: str) -> tuple[l
 
 def _profile_files(engine: Engine, model_dir: Path, variants: Mapping[str, VariantProfile]) -> FileProfile | None:
     """The sizes of picture files, and the time to decode them on each tier; None if inputs are tensors."""
-    sizes, pictures = {split: load_sample(model_dir, split).file_bytes() for split in SPLITS}, engine.manifest.pictures
+    sizes = {split: load_sample(model_dir, split).file_bytes() for split in SPLITS}
+    pictures = engine.manifest.pictures
     found = {split: tuple(each.tolist()) for split, each in sizes.items() if each is not None}
     if pictures is None or len(found) < len(SPLITS):
         return None

@@ -33,7 +33,8 @@ class RequestSender:
     """Sends examples to a device, one at a time, past its controller and all caches."""
 
     def __init__(self, device: Session, examples: Examples) -> None:
-        self._device, self._examples = device, examples
+        self._device = device
+        self._examples = examples
         device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))  # or else its controller would learn from these requests
 
     def send(self, decision: Decision, index: int = 0) -> Outcome:
@@ -55,7 +56,8 @@ class RequestSender:
 def with_real_times(profile: Profile, requests: RequestSender, progress: Progress) -> Profile:
     """The profile with the times that requests measure for links, stages, picture files and codecs. Raises like `RequestSender.send`."""
     progress("timing requests on each tier", 0.8)
-    variants, file_s = dict[str, VariantProfile](), dict[str, float]()
+    variants = dict[str, VariantProfile]()
+    file_s = dict[str, float]()
     for name, info in profile.variants.items():
         factors = dict[str, float]()
         for index, (tier, decision) in enumerate(zip(TIERS, profile.on_each_tier(name), strict=True)):
@@ -89,7 +91,8 @@ def _with_codecs(profile: Profile, requests: RequestSender, file_s: float) -> Pr
     `file_s`: time in which the device decodes a picture file, which an outcome counts as part of the codec.
     """
     variant = profile.full_variant
-    info, whole = profile.variants[variant], profile.on_each_tier(variant)[0]
+    info = profile.variants[variant]
+    whole = profile.on_each_tier(variant)[0]
     codecs = {}
     for name, codec in info.codecs.items():
         cut = 0 if is_for_pictures(name) else profile.narrowest_cut(variant)
@@ -111,10 +114,13 @@ def _with_codecs(profile: Profile, requests: RequestSender, file_s: float) -> Pr
 
 def _measure_link(profile: Profile, requests: RequestSender, link: int) -> LinkProfile:
     """The uplink (0) or the wan (1), from the tensors of ever larger cuts. The delay stays that of the idle node's heartbeats."""
-    variant, delay_s = profile.full_variant, (profile.uplink, profile.wan)[link].delay_s
+    variant = profile.full_variant
+    delay_s = (profile.uplink, profile.wan)[link].delay_s
     sizes: list[float] = list(profile.variants[variant].cut_bytes[: profile.num_stages])
     sizes[0] = profile.input_bytes
-    whole, transfers, last_bytes = profile.on_each_tier(variant)[0], list[tuple[float, float]](), 0.0
+    whole = profile.on_each_tier(variant)[0]
+    transfers = list[tuple[float, float]]()
+    last_bytes = 0.0
     for size, cut in sorted(zip(sizes, itertools.count())):
         if size < 2 * last_bytes:
             continue

@@ -52,7 +52,8 @@ class Lag:
     Sources: Jacobson, Congestion avoidance and control, SIGCOMM 1988; RFC 6298 (smoothing; it adds four deviations).
     """
 
-    MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
+    MEAN_SMOOTHING = 1 / 8
+    DEVIATION_SMOOTHING = 1 / 4
 
     def __init__(self) -> None:
         self._mean_s = self._deviation_s = 0.0

@@ -25,7 +25,8 @@ class EpisodeStarts:
     """Episodes that are being started, at most one per client. A later start replaces an earlier one."""
 
     def __init__(self, peers: Peers, downstream: Downstream) -> None:
-        self._peers, self._down = peers, downstream
+        self._peers = peers
+        self._down = downstream
         self._starts: dict[int, _Start] = {}
 
     def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:

@@ -74,7 +74,9 @@ class Permissions:
     """The permissions on one node. `manifests`: hashes of the files that clients may fetch; peers may fetch all."""
 
     def __init__(self, tier: Tier, manifests: Collection[str], keyring: Keyring | None) -> None:
-        self._tier, self._manifests, self._keyring = tier, set(manifests), keyring
+        self._tier = tier
+        self._manifests = set(manifests)
+        self._keyring = keyring
         self._logged: set[str] = set()
 
     def refusal(self, source: Source, message: Message, sender: Holder | None) -> str:

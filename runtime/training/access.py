@@ -116,7 +116,8 @@ def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) 
 
 def access_for(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAccess:
     """The permissions that these jobs need and no others, for nodes started to run them. The name of each path is the path itself."""
-    networks, paths = set(), set()
+    networks = set()
+    paths = set()
     for job in jobs:
         networks.add(job.network.factory)
         paths.add(job.data.source)

@@ -29,7 +29,8 @@ class Participant:
     """Passes training messages and results to the role of the current job."""
 
     def __init__(self, ports: Ports, slowdown: float) -> None:
-        self._ports, self._slowdown = ports, slowdown
+        self._ports = ports
+        self._slowdown = slowdown
         self._start: FitStart | None = None
         self._number = 0
         """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
@@ -125,12 +126,16 @@ class Participant:
         self._start_requests.append((peer, start.request_id))
         if self._start is not None:
             return []
-        self._start, self._number = start, self._number + 1
-        job, role, name = start.job, start.role, self._ports.name
+        self._start = start
+        self._number = self._number + 1
+        job = start.job
+        role = start.role
+        name = self._ports.name
         return [Prepare(job=job, role=role, node=name, client=start.client, slowdown=self._slowdown, number=self._number)]
 
     def _on_prepared(self, prepared: Prepared, at_s: float) -> list[Instruction]:
-        requests, self._start_requests = self._start_requests, []
+        requests = self._start_requests
+        self._start_requests = []
         if prepared.error or self._start is None:
             self._start = None
             return [self._refuse(peer, request_id, prepared.error, at_s) for peer, request_id in requests]
@@ -172,7 +177,8 @@ class Participant:
             return [self._refuse(peer, request_id, f"no job {job!r} is running on this node", at_s)]
         report = self._role.report(request_id, 0) if self._role is not None else None
         self._start = self._prepared = self._role = None
-        requests, self._start_requests = self._start_requests, []
+        requests = self._start_requests
+        self._start_requests = []
         refusals = [self._refuse(other, number, f"job {job!r} was stopped before it was ready", at_s) for other, number in requests]
         answer = report or FitReport(request_id=request_id, job=job, phase="joining", round=0)
         return [Forget(job=job), *refusals, self._ports.down_control(peer, answer, at_s)]

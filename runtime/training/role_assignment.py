@@ -44,7 +44,8 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
     if sum(len(name.encode()) + 1 for name in leaves) > NAMES_BYTES:
         raise InvalidInput(f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or shorter names")
-    hierarchical, observed = job.architecture == "hierarchical", job.architecture in {"gossip", "local"}
+    hierarchical = job.architecture == "hierarchical"
+    observed = job.architecture in {"gossip", "local"}
     between: Role = "aggregator" if hierarchical else "server" if job.architecture == "split" else "relay"
     places = {}
     for name in upstreams:

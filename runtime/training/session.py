@@ -30,7 +30,9 @@ class FitSession:
 
     def __init__(self, job: FitJob, places: Mapping[str, AssignedRole], is_gone: Callable[[str], bool] = lambda _: False) -> None:
         """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts."""
-        self.job, self._places, self._is_gone = job, dict(places), is_gone
+        self.job = job
+        self._places = dict(places)
+        self._is_gone = is_gone
         self._stack = ExitStack()
         context = self._stack.enter_context(Context())
         self._sessions = {name: self._stack.enter_context(Session(context, place.address)) for name, place in self._places.items()}
@@ -58,7 +60,8 @@ class FitSession:
 
         requests = {name: self._send_start(name) for name in self._order()}
         limit_s = PREPARE_S + PREPARE_NODE_S * len(requests) if timeout_s is None else timeout_s
-        until_s, ready = time.perf_counter() + limit_s, {}
+        until_s = time.perf_counter() + limit_s
+        ready = {}
         for name, request_id in requests.items():
             try:
                 ready[name] = self._ready(name, request_id, until_s, check)
@@ -77,7 +80,8 @@ class FitSession:
         answer, or if the server or all clients have ended.
         """
         records: dict[int, RoundRecord] = {}
-        until_s, check_at_s = time.perf_counter() + timeout_s, 0.0
+        until_s = time.perf_counter() + timeout_s
+        check_at_s = 0.0
         while True:
             report = self.report(max(records, default=0))
             for record in report.records:
@@ -174,7 +178,8 @@ class FitSession:
         return any(self._is_gone(name) for name in (client, *above))
 
     def _send_start(self, name: str) -> int:
-        place, request_id = self._places[name], next(_ids)
+        place = self._places[name]
+        request_id = next(_ids)
         start = FitStart(request_id=request_id, job=self.job, role=place.role, clients=place.clients, client=place.client)
         self._sessions[name].send(start)
         return request_id

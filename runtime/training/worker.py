@@ -85,14 +85,17 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
 
     def __init__(self, wake: Callable[[], None], busy_s: Callable[[], float], access: TrainingAccess) -> None:
         super().__init__("trainer", self._try, wake)
-        self._busy_s, self._access = busy_s, access
+        self._busy_s = busy_s
+        self._access = access
         self._leaving = threading.Event()
         self._cancelled_round = -1
         self._trainer: Any = None
         self._slowdown = 1.0
         self._steps = ShortestDurations()
         self._step_began = (0.0, 0.0)
-        self._job, self._num_steps, self._reported_at_s = "", 0, 0.0
+        self._job = ""
+        self._num_steps = 0
+        self._reported_at_s = 0.0
 
     def submit(self, task: TrainingTask) -> None:
         """Queue a task, whose result will appear in `done`. Cancelling and leaving the job take effect at once."""
@@ -118,13 +121,15 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         if isinstance(task, Prepare):
             return msgspec.structs.replace(self._prepare(task), number=task.number)
         if isinstance(task, Forget):
-            self._trainer, self._cancelled_round = None, -1
+            self._trainer = None
+            self._cancelled_round = -1
             self._leaving.clear()
             return None
         method, _ = ANSWERS[type(task)]
         if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
             return cast(TrainingResult, getattr(self._trainer, method)(task))
-        self._num_steps, self._reported_at_s = 0, time.perf_counter()
+        self._num_steps = 0
+        self._reported_at_s = time.perf_counter()
         self._begin_steps()
         began_s = time.perf_counter()
         done = getattr(self._trainer, method)(task)
@@ -141,7 +146,9 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         except ModuleNotFoundError as exc:
             return Prepared(job=task.job.name, error=str(missing_extra(f"this node has no {exc.name}, and training", "train")))
         importlib.import_module("torch").set_num_threads(1)
-        self._slowdown, self._cancelled_round, self._steps = task.slowdown, -1, ShortestDurations()
+        self._slowdown = task.slowdown
+        self._cancelled_round = -1
+        self._steps = ShortestDurations()
         if task.job.transfer is not None:
             _lower_priority()  # the server may train a base first
         self._step_began = (time.perf_counter(), self._busy_s())

@@ -60,7 +60,8 @@ def announcement(own: OwnKey, hosts: Sequence[str], port: int) -> dict[bytes, by
 
 def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], bool]) -> tuple[str, ...]:
     """The addresses that trusted keys have signed, then a few with other keys. Forged and broken announcements are left out."""
-    trusted, strangers = set[str](), set[str]()
+    trusted = set[str]()
+    strangers = set[str]()
     for records in announcements:
         key, places, signature = ((records.get(name) or b"").decode("ascii", "replace") for name in (b"key", b"at", b"sig"))
         if not KEY_PATTERN.fullmatch(key) or not all(_PLACE.fullmatch(place) for place in places.split(",")):
@@ -92,7 +93,8 @@ class _Multicast(ABC):
     def __init__(self) -> None:
         if importlib.util.find_spec("zeroconf") is None:
             raise missing_extra("--announce or --discover", "mdns")
-        self._closing, self._changed = threading.Event(), threading.Event()
+        self._closing = threading.Event()
+        self._changed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="mdns", daemon=True)
         self._thread.start()
 
@@ -135,7 +137,9 @@ class Announcer(_Multicast):
 
     def __init__(self, address: str, own: OwnKey) -> None:
         host, _, port = split_address(address)[0].removeprefix("tcp://").rpartition(":")
-        self._host, self._port, self._own = host, int(port), own
+        self._host = host
+        self._port = int(port)
+        self._own = own
         super().__init__()
 
     def _hosts(self) -> list[str]:
@@ -157,7 +161,8 @@ class Browser(_Multicast):
     """Listens for announcements, and calls `wake` when `addresses` has changed."""
 
     def __init__(self, trusts: Callable[[str], bool], wake: Callable[[], None]) -> None:
-        self._trusts, self._wake = trusts, wake
+        self._trusts = trusts
+        self._wake = wake
         self._names: dict[str, None] = {}
         self._again_at_s = 0.0
         self.addresses: tuple[str, ...] = ()
@@ -169,7 +174,8 @@ class Browser(_Multicast):
     def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
         from zeroconf import DNSQuestionType, ServiceBrowser
 
-        self._names, self._again_at_s = {}, time.monotonic() + AGAIN_S
+        self._names = {}
+        self._again_at_s = time.monotonic() + AGAIN_S
         # answers by multicast, because only one process of a host gets those that are sent to its address
         return ServiceBrowser(mdns, SERVICE, handlers=[self._on_change], question_type=DNSQuestionType.QM)
 

@@ -148,7 +148,8 @@ def _check_encoding(envelope: _EncodedEnvelope) -> None:
         find_codec(envelope.codec)
     except InvalidDecision as exc:
         raise MalformedMessage(str(exc)) from exc
-    num_headers, num_due = len(envelope.headers), 0 if envelope.codec == IDENTITY else len(envelope.tensors)
+    num_headers = len(envelope.headers)
+    num_due = 0 if envelope.codec == IDENTITY else len(envelope.tensors)
     if num_headers != num_due:
         raise MalformedMessage(f"expected {num_due} headers for {len(envelope.tensors)} tensors in {envelope.codec}, got {num_headers}")
     total = sum(dtype_of(spec).itemsize * math.prod(max(extent, 1) for extent in spec.shape) for spec in envelope.tensors)

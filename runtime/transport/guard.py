@@ -65,7 +65,8 @@ class ConnectionGuard:
         self._connections: dict[int, _Connection] = {}
         self._fds: dict[bytes, int] = {}
         self._heard: set[bytes] = set()
-        self._checked_at_s, self._warned_at_s = 0.0, -math.inf
+        self._checked_at_s = 0.0
+        self._warned_at_s = -math.inf
 
     @property
     def num_connections(self) -> int:
@@ -111,13 +112,16 @@ class ConnectionGuard:
         if now_s - self._checked_at_s < self.pause_s:
             return
         self._checked_at_s = now_s
-        heard, self._heard = self._heard, set()
+        heard = self._heard
+        self._heard = set()
         heard_fds = {self._fds.get(peer) for peer in heard}
         unfinished = {-1: 0}
         for fd, connection in list(self._connections.items()):
             num_bytes = traffic(fd).received_bytes
             if fd in heard_fds:
-                connection.heard_at_s, connection.num_bytes, connection.is_used = now_s, num_bytes, True
+                connection.heard_at_s = now_s
+                connection.num_bytes = num_bytes
+                connection.is_used = True
             elif num_bytes - connection.num_bytes > MAX_UNFINISHED_BYTES:
                 log.warning("closed a connection after %d bytes without the end of a message", num_bytes - connection.num_bytes)
                 self._close(fd)

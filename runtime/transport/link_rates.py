@@ -171,7 +171,8 @@ def _cellular(config: CellularRate, rng: np.random.Generator, num: int) -> np.nd
         level = decay * level + shock
         log_rate.append(level)
     fading = list[bool]()
-    state, leave = False, {False: GRID_S / config.fade_every_s, True: GRID_S / config.fade_s}
+    state = False
+    leave = {False: GRID_S / config.fade_every_s, True: GRID_S / config.fade_s}
     for chance in rng.random(num).tolist():
         state = state != (chance < leave[state])
         fading.append(state)

@@ -84,7 +84,9 @@ class EmulatedLink:
     def __init__(self, rate: RateConfig, delay_s: float, jitter_s: float, link: str, direction: str, overhead_s: float = 0.0) -> None:
         check_rate(rate)
         self.overhead_s = overhead_s
-        self._config, self._link, self._direction = rate, link, direction
+        self._config = rate
+        self._link = link
+        self._direction = direction
         self.delay_s = delay_s
         self._jitter_s = jitter_s
         self._episodes = {NOBODY: _Episode(seed=0, epoch_s=0.0)}
@@ -130,7 +132,8 @@ class EmulatedLink:
     def sending_until_s(self, request_id: int, num_bytes: int, until_s: float) -> float:
         """Transmission time of a payload that is sent completely at `until_s`."""
         episode = self._episode_of(request_id)
-        end_s, trace = until_s - episode.epoch_s, self._trace_of(episode)
+        end_s = until_s - episode.epoch_s
+        trace = self._trace_of(episode)
         return end_s - trace.time_of(trace.bytes_until(end_s) - num_bytes)
 
     def _episode_of(self, request_id: int) -> _Episode:
@@ -213,7 +216,9 @@ class LinkEstimator:
                 is_current = False  # the link has had no gap for a probe
             self.has_dropped = self.measured_at_s is not None and sending_s > 2 * num_bytes / self.rate_bytes_per_s
         self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
-        self.measured_at_s, self.is_current, self._last = at_s, is_current, (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
+        self.measured_at_s = at_s
+        self.is_current = is_current
+        self._last = (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
 
     def overdue_s(self, at_s: float) -> float:
         """How late the acknowledgement of the oldest payload is by the estimates; 0 without payloads."""

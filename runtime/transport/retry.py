@@ -16,7 +16,8 @@ class RetransmissionTimer:
 
     def __init__(self, least_s: float, wait_s: float = 0.0, num_at_once: int = 1) -> None:
         """`wait_s`: an earlier wait on the same link."""
-        self._least_s, self._num_at_once = least_s, num_at_once
+        self._least_s = least_s
+        self._num_at_once = num_at_once
         self._first_at_s = self._last_at_s = -math.inf
         self.wait_s = max(least_s, wait_s)
 

@@ -138,7 +138,8 @@ class Session:
 
         Raises PeerLost if one is missing a second after its deadline, and NotAllowed if the key lacks the role.
         """
-        gaps, limits_s = iter(gaps_s), dict[int, float]()
+        gaps = iter(gaps_s)
+        limits_s = dict[int, float]()
         due_s = time.perf_counter() + next(gaps, math.inf)
         while limits_s or due_s < math.inf:
             limit_s = next(iter(limits_s.values()), math.inf)

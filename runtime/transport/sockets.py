@@ -38,7 +38,8 @@ HIGH_WATER_MESSAGES = 1000
 MAX_PORT = 65535
 HANDSHAKE_MS = 2000
 LINGER_MS = 200
-RECONNECT_MS, RECONNECT_MAX_MS = 20, 250
+RECONNECT_MS = 20
+RECONNECT_MAX_MS = 250
 CONNECT_TIMEOUT_MS = 1500
 """Time after which another attempt to connect starts. The system repeats the first packet after 1 s, and then ever more rarely."""
 UNACKNOWLEDGED_MS = 1400
@@ -130,7 +131,8 @@ class Context:
     """
 
     def __init__(self, keys: str = "", insecure: bool = False) -> None:
-        self._context, self._insecure = zmq.Context(), insecure
+        self._context = zmq.Context()
+        self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 
     def router(self, address: str = "tcp://127.0.0.1:*") -> Router:
@@ -168,7 +170,8 @@ class Router:
     """A socket that serves peers, identified by opaque ids. Raises InvalidConfig for an invalid address, or one in use."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None) -> None:
-        address, self._gatekeeper = split_address(address)[0], None
+        address = split_address(address)[0]
+        self._gatekeeper = None
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
         with _reserved(address), contextlib.ExitStack() as undo:
@@ -194,7 +197,8 @@ class Router:
                 sender = self._socket.recv(_NOW, copy=False)
             except zmq.Again:
                 return None
-            peer, frames = sender.bytes, _recv(self._socket) or []
+            peer = sender.bytes
+            frames = _recv(self._socket) or []
             if not self._guard.knows(peer):
                 with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
                     self._guard.is_from(peer, int(sender.get(zmq.SRCFD)))
@@ -238,7 +242,8 @@ class Dealer:
         self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None, is_watched: bool = False
     ) -> None:
         place, key = split_address(address)
-        self._keyring, self._key = keyring, curve_key(key) if keyring is not None else b""
+        self._keyring = keyring
+        self._key = curve_key(key) if keyring is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         if keyring is not None:
@@ -277,8 +282,11 @@ class Dealer:
         """
         if self.monitor is None:
             return False
-        now, before = traffic(self.monitor.fd), self._traffic
-        is_new, self._traffic, self._is_new = self._is_new, now, False
+        now = traffic(self.monitor.fd)
+        before = self._traffic
+        is_new = self._is_new
+        self._traffic = now
+        self._is_new = False
         has_part = not is_new and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
         is_taken = now.unsent_bytes > 0 and now.acknowledged_bytes > before.acknowledged_bytes
         has_gap = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
@@ -310,7 +318,8 @@ class Monitor:
     def next(self) -> tuple[Literal["opened", "closed", "stopped", "other"], int]:
         """The next event and the connection's file descriptor."""
         event = recv_monitor_message(self._socket)
-        kind, value = event["event"], int(event["value"])
+        kind = event["event"]
+        value = int(event["value"])
         if kind in {zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED}:
             self.fd = value if kind == zmq.EVENT_CONNECTED else -1
         names: dict[int, Literal["opened", "closed", "stopped"]] = {
@@ -476,7 +485,8 @@ def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
                 divided.append(frame)
                 if len(frame) == PART_BYTES and part.more:
                     continue
-                frame, divided = b"".join(divided), []
+                frame = b"".join(divided)
+                divided = []
             frames.append(frame)
             if not part.more:
                 return frames

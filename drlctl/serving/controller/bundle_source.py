@@ -52,7 +52,8 @@ class BundleSource:
         """The learner's policy for the scenario of the operator's; None if there is no new one.  Raises InvalidBundle, once for each."""
         assert self.learning is not None
         assert operators.bundle is not None
-        path, scenario = self.learning / CANDIDATE_NAME, operators.bundle.manifest.provenance.scenario
+        path = self.learning / CANDIDATE_NAME
+        scenario = operators.bundle.manifest.provenance.scenario
         try:
             status = (path / MANIFEST_NAME).stat()
             state: object = (status.st_ino, status.st_mtime_ns)

@@ -119,16 +119,19 @@ class Daemon:
         """
         if make_policy is not None and config.learning is not None:
             raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
-        self._config, self._page = config, ""
+        self._config = config
+        self._page = ""
         self._source = BundleSource(config.bundle, config.learning, config.keys, config.older, config.max_age_s, make_policy)
         self.metrics = Metrics(self.ready)
-        loaded, others = self._source.operators(), [load_cost_model(path, self._source.signers()) for path in config.cost_models]
+        loaded = self._source.operators()
+        others = [load_cost_model(path, self._source.signers()) for path in config.cost_models]
         self._recorder = Recorder(config.learning) if config.learning is not None else None
         self._supervisor = Supervisor(loaded, self.metrics, others, config.max_drift, self._recorder)
         self._catalogue = decisions_digest(loaded.cost_model.decisions)
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
-        self._reload_wanted, self._logged_at_s = False, -LOG_EVERY_S
+        self._reload_wanted = False
+        self._logged_at_s = -LOG_EVERY_S
         self._last_reload: dict[str, str] | None = None
         self._stop_at_s: float | None = None
         self._ticked_at_s = self._heard_at_s = self._checked_at_s = time.monotonic()
@@ -365,6 +368,7 @@ class Daemon:
         return (author, loaded) if loaded is not None else None
 
     def _identity(self) -> dict[str, str]:
-        loaded, config = self._supervisor.loaded, self._config
+        loaded = self._supervisor.loaded
+        config = self._config
         path = config.bundle if loaded is self._supervisor.operators or config.learning is None else config.learning / CANDIDATE_NAME
         return {"bundle": str(path), "digest": loaded.digest, "model": loaded.cost_model.model}

@@ -138,7 +138,8 @@ class Controller:
         if not loaded.cost_model.fits_version(observation.version):
             text = f"this controller decides for version {loaded.cost_model.model_version} of {self.model}, not for {observation.version}"
             return Reply(Refused(request_id=observation.request_id, message=text), "unknown_model")
-        expected, got = len(loaded.cost_model.difficulty), len(observation.difficulty)
+        expected = len(loaded.cost_model.difficulty)
+        got = len(observation.difficulty)
         if expected not in (0, got):  # a bundle without difficulty ignores it
             text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
             return Reply(Refused(request_id=observation.request_id, message=text), "other_difficulty")

@@ -16,7 +16,9 @@ from drlctl.serving.controller.decisions import Answered
 
 STEP_S, SPAN_S = 2, 600
 """The figures have a point for each step, and go back so far."""
-MAX_REQUESTS, MAX_MISSED, MAX_EVENTS = 2000, 50, 50
+MAX_REQUESTS = 2000
+MAX_MISSED = 50
+MAX_EVENTS = 50
 
 
 class Request(NamedTuple):
@@ -56,7 +58,8 @@ class History:
     """One thread adds.  Others may copy the attributes."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
-        self.clock, self._numbers = clock, itertools.count(1)
+        self.clock = clock
+        self._numbers = itertools.count(1)
         self.requests: deque[Request] = deque(maxlen=MAX_REQUESTS)
         self.missed: deque[Request] = deque(maxlen=MAX_MISSED)
         """Misses are rare, and are kept longer."""
@@ -68,7 +71,8 @@ class History:
         """A request has ended."""
         request = Request(next(self._numbers), self.clock(), device, ended, cost, question)
         if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:
-            step, self._step = self._step, []
+            step = self._step
+            self._step = []
             self._points.append(point_of(step))
         self._step.append(request)
         self.requests.append(request)
@@ -81,7 +85,9 @@ class History:
 
     def points(self) -> list[Point]:
         """The finished steps that had requests."""
-        points, step, now_s = list(self._points), self._step.copy(), self.clock()
+        points = list(self._points)
+        step = self._step.copy()
+        now_s = self.clock()
         if step and step[0].at_s // STEP_S != now_s // STEP_S:
             points.append(point_of(step))
         return [point for point in points if 0 <= now_s - point.at_s <= SPAN_S]

@@ -20,7 +20,8 @@ NAME = "newest-bundles.json"
 
 def check_newest(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> None:
     """Raise InvalidBundle if a controller has used a newer bundle for this model."""
-    newest, made_at = _read(keys).get(_entry(bundle, of_learner), ""), bundle.manifest.provenance.created_at
+    newest = _read(keys).get(_entry(bundle, of_learner), "")
+    made_at = bundle.manifest.provenance.created_at
     if made_at < newest:
         fix = "`drlctl adapt` makes a new one" if of_learner else "`drlctl serve --older` accepts it"
         raise InvalidBundle(f"the bundle is from {made_at or 'an unknown time'}, and one from {newest} was in use: {fix}")
@@ -28,7 +29,8 @@ def check_newest(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> Non
 
 def remember(keys: Path, bundle: Bundle, *, of_learner: bool = False) -> None:
     """The bundle is in use."""
-    known, model = _read(keys), _entry(bundle, of_learner)
+    known = _read(keys)
+    model = _entry(bundle, of_learner)
     if known.get(model) == bundle.manifest.provenance.created_at:
         return
     try:

@@ -21,7 +21,9 @@ from drlctl.runtime.messages import Ended, Observation
 
 log = logging.getLogger(__name__)
 
-REQUESTS_NAME, OLD_NAME, CANDIDATE_NAME = "requests.jsonl", "requests.old.jsonl", "candidate"
+REQUESTS_NAME = "requests.jsonl"
+OLD_NAME = "requests.old.jsonl"
+CANDIDATE_NAME = "candidate"
 MAX_FILE_BYTES = 64 << 20
 LINE_BYTES = 8192
 """Assumed length of a line when the end of a file is read.  Lines have about 1,400 bytes."""

@@ -80,7 +80,10 @@ class Supervisor:
         recorder: Recorder | None = None,
     ) -> None:
         """`others` as in Controller."""
-        self._metrics, self._others, self._max_drift, self._recorder = metrics, others, max_drift, recorder
+        self._metrics = metrics
+        self._others = others
+        self._max_drift = max_drift
+        self._recorder = recorder
         self._operators = self._present = self._deploy(loaded)
         """The operator's policy prices all requests, so that a learner cannot flatter its own."""
         self._candidate: _Candidate | None = None
@@ -122,7 +125,9 @@ class Supervisor:
 
     def answer(self, peer: bytes, observation: Observation, at_s: float, *, keep: bool = True) -> Reply:
         """Decide one request of a device, and `keep` the question until its outcome arrives."""
-        deployed, candidate, turn = self._present, self._candidate, None
+        deployed = self._present
+        candidate = self._candidate
+        turn = None
         if candidate is not None and peer in candidate.deployed.watches and observation.model == deployed.controller.model:
             turn = candidate.trial.next_turn(bool(candidate.deployed.watches[peer].beyond))
             if turn is not None and is_candidates(turn):
@@ -176,14 +181,18 @@ class Supervisor:
                 self.history.note(sentence)
 
     def _count(self, peer: bytes, asked: dict[int, _Open]) -> None:
-        device, now_s, recorded = self.devices[peer], time.time(), []
+        device = self.devices[peer]
+        now_s = time.time()
+        recorded = []
         for ended in device.report.ended:
-            cost, found = self._operators.comparison.cost(ended), asked.get(ended.request_id)
+            cost = self._operators.comparison.cost(ended)
+            found = asked.get(ended.request_id)
             self._metrics.cost.observe(cost)
             self.history.add(device.name, ended, cost, found.question if found is not None else None)
             if found is None or found.question.observation.model != self._present.controller.model:
                 continue
-            question, candidate = found.question, found.candidate
+            question = found.question
+            candidate = found.candidate
             if candidate is not None and candidate is self._candidate:
                 if found.turn is not None:
                     candidate.trial.ended(found.turn, cost, ended.decided_by == "controller")
@@ -210,7 +219,8 @@ class Supervisor:
         """Use a new policy of the operator at once, also in place of a learner's.  Raises InvalidBundle as `check_successor`."""
         self.operators.check_successor(loaded)
         self._operators = self._present = self._deploy(loaded)
-        self._candidate, self._last_verdict = None, ""
+        self._candidate = None
+        self._last_verdict = ""
         self.history.note(f"the operator's policy {loaded.digest[:12]} is in use")
 
     def offer(self, loaded: LoadedPolicy) -> None:
@@ -233,7 +243,8 @@ class Supervisor:
         given = question.answer
         if given.reason not in ("policy", "drift") or not isinstance(given.message, Decided):
             return
-        rule, own = self._present.watches[peer].rule, candidate.deployed.controller.answer(question.observation)
+        rule = self._present.watches[peer].rule
+        own = candidate.deployed.controller.answer(question.observation)
         costs = rule.predictor.run(plain_state(question.observation)).cost[:, 0].tolist()
         own_cost = None
         if isinstance(own.message, Decided) and own.reason != "non_finite":
@@ -246,8 +257,10 @@ class Supervisor:
     def _conclude(self, candidate: _Candidate, verdict: Verdict) -> None:
         if verdict.result == "accepted":
             self._present = candidate.deployed
-        result, digest = verdict.result.replace("_", " "), candidate.deployed.controller.loaded.digest[:12]
-        self._last_verdict, self._candidate = f"{_named(candidate)} is {result}: {verdict.reason}", None
+        result = verdict.result.replace("_", " ")
+        digest = candidate.deployed.controller.loaded.digest[:12]
+        self._last_verdict = f"{_named(candidate)} is {result}: {verdict.reason}"
+        self._candidate = None
         self._metrics.candidates[verdict.result].inc()
         self.history.note(self._last_verdict)
         log_state(f"a candidate is {result}", {"digest": digest, "reason": verdict.reason}, "info" if result == "accepted" else "warning")

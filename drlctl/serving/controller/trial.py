@@ -17,7 +17,8 @@ from typing import Literal, NamedTuple
 SHADOW_REQUESTS = 200
 SHADOW_TOLERANCE = 0.25
 """Share by which the candidate's predicted cost may be higher.  A good policy pays more now if that saves later requests more."""
-TURN_REQUESTS, NUM_PAIRS = 40, 12
+TURN_REQUESTS = 40
+NUM_PAIRS = 12
 TRIAL_TOLERANCE = 0.05
 """Share by which the candidate's measured cost may be higher at the end, if that can be chance."""
 T_95 = 1.796
@@ -93,7 +94,8 @@ class Trial:
         for first in sorted({known - known % 2 for known in self._turns}):
             if turn >= first + 3 and self.verdict is None:
                 old, new = sorted((first, first + 1), key=is_candidates)
-                present, candidate = self._turns.pop(old, []), self._turns.pop(new, [])
+                present = self._turns.pop(old, [])
+                candidate = self._turns.pop(new, [])
                 if min(len(present), self._num_decided.pop(new, 0)) >= TURN_REQUESTS / 2:  # else reports were lost, or a fallback decided
                     self._pairs.append((statistics.fmean(present), statistics.fmean(candidate)))
                     self.verdict = trial_verdict(self._pairs)

@@ -31,7 +31,8 @@ class CheckedPolicy:
 
     def __init__(self, name: str, policy: Any, decisions: CostModel) -> None:
         self.name = name
-        self.inner, self._decisions = policy, decisions
+        self.inner = policy
+        self._decisions = decisions
 
     def reset(self, seed: int) -> None:
         """Start an episode."""

@@ -60,7 +60,8 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished) -> FitRu
     For a finished run it returns the results and starts no node.  Raises InvalidInput for a folder that is no run of `fit`.
     """
     folder = open_run(path)
-    scenario, jobs = folder.load_scenario(), _read_jobs(folder)
+    scenario = folder.load_scenario()
+    jobs = _read_jobs(folder)
     ledger = FitLedger(folder, jobs, scenario.topology.emulation_notice())
     if not ledger.remaining:
         note(f"run {path} is finished")
@@ -72,7 +73,8 @@ def how_to_go_on(run: FitRun) -> str:
     """A line of text about what an interrupted run has kept, and the command that continues it."""
     if not run.unplayed:
         return f"every job is finished: `drlctl fit --resume {run.folder}` prints the table again"
-    count, interrupted = len(run.jobs) + len(run.left_out) + len(run.unplayed), run.unplayed[0]
+    count = len(run.jobs) + len(run.left_out) + len(run.unplayed)
+    interrupted = run.unplayed[0]
     ended = f"{len(run.jobs)} of {count} jobs are finished and kept; " if count > 1 else ""
     if any((RunFolder(Path(run.folder)).nodes / interrupted).glob("*/*")):
         return f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}` continues from there"

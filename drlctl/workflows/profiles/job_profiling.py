@@ -65,7 +65,8 @@ def job_lines(measured: JobProfile) -> list[str]:
 def _record(scenario: Scenario, job: LiveJob, progress: Progress) -> tuple[list[Recording], list[Recording]]:
     """Recordings to fit the model to, and held-out ones: the last recording with random taus, and one with a constant tau."""
     assert scenario.job is not None
-    config, fit = scenario.job, scenario.fit
+    config = scenario.job
+    fit = scenario.fit
     rules = [*[decided_tau(fit, fit.tau.tau)] * (config.num_recordings + 1), fixed_tau(fit, config.held_out_tau)]
     recordings = []
     for index, rule in enumerate(rules):
@@ -73,7 +74,8 @@ def _record(scenario: Scenario, job: LiveJob, progress: Progress) -> tuple[list[
         progress(f"recording rounds with {taus} for {config.record_s:g} s", index / len(rules))
         job.begin(index, rule)
         _run_all(job, config, np.random.default_rng([fit.seed, index]) if rule.rule == "decided" else None)
-        records, initial_loss = job.records, job.report.initial_loss
+        records = job.records
+        initial_loss = job.report.initial_loss
         job.end()
         if not records:
             raise InvalidInput(f"no round with {taus} ended within {config.record_s * MAX_STRETCH:g} s: increase record_s in [job]")

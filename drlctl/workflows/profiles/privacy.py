@@ -76,7 +76,8 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         except MissingExtra as exc:
             log.warning("%s", exc)
             return []
-        paths, originals = [], self.unseen[:NUM_SHOWN, 0] / 255.0
+        paths = []
+        originals = self.unseen[:NUM_SHOWN, 0] / 255.0
         for variant, cuts in self.privacy.items():
             rows = [(f"cut {cut.cut}\nNMSE {cut.nmse:.2f}", cut.guesses[:NUM_SHOWN]) for cut in cuts[1:]]
             paths.append(profile_path.with_name(f"{profile_path.stem}-reconstructed-{variant}.png"))
@@ -95,7 +96,8 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
         raise UnknownModel(f"{manifest.model!r} was not trained on pictures, so there are none to reconstruct")
     spec = spec or AttackSpec()
     _, splits = examples_of(find_spec(manifest.model), spec.max_pictures)
-    own, unseen = splits["train"].array, splits["test"].array
+    own = splits["train"].array
+    unseen = splits["test"].array
     privacy: Privacy = {}
     for number, variant in enumerate(manifest.variants):
         part = between(progress, number / len(manifest.variants), (number + 1) / len(manifest.variants))

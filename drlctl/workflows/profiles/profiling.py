@@ -99,7 +99,8 @@ def with_memory(profile: Profile, loaded: Mapping[str, int]) -> Profile:
 
 def started_nodes(scenario: Scenario) -> RunningNodes:
     """The scenario's nodes on this host, as a context manager.  Raises SystemFailure."""
-    topology, model_dirs = scenario.topology.without_reuse(), ensure_models(scenario.models)
+    topology = scenario.topology.without_reuse()
+    model_dirs = ensure_models(scenario.models)
     access = access_for([scenario.fit])
     return launch_nodes(topology, *model_dirs, entry=NODE_ENTRY, num_devices=scenario.num_devices, training=access)
 
@@ -130,9 +131,11 @@ def measure_stages(scenario: Scenario, addresses: Mapping[str, str], progress: P
 
 
 def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
-    model_dir, measured = ensure_model(scenario.model), measure_stages(scenario, nodes.addresses, progress)
+    model_dir = ensure_model(scenario.model)
+    measured = measure_stages(scenario, nodes.addresses, progress)
     progress("calibrating the simulator on real requests", 0.9)
-    manifest, examples = load_manifest(model_dir), load_sample(model_dir, "test")
+    manifest = load_manifest(model_dir)
+    examples = load_sample(model_dir, "test")
     measured = with_inspections(_with_machines(measured, scenario.topology, manifest.full_reference_s), scenario)
     light = calibration_scenario(scenario, measured)
     with LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live:
@@ -161,8 +164,10 @@ def _with_machines(profile: Profile, topology: Topology, full_reference_s: float
 
 def with_inspections(profile: Profile, scenario: Scenario) -> Profile:
     """The profile with times from this host: of loading, and, converted to its machines' speeds, of caches, filter and difficulty."""
-    model_dir, topology = ensure_model(scenario.model), scenario.topology
-    manifest, examples = load_manifest(model_dir), load_sample(model_dir, "test")
+    model_dir = ensure_model(scenario.model)
+    topology = scenario.topology
+    manifest = load_manifest(model_dir)
+    examples = load_sample(model_dir, "test")
     inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
     file_for = manifest if examples.file_bytes() is not None else None
     slowdown, edge_slowdown = (max(1.0, profile.machines[tier].full_model_s / manifest.full_reference_s) for tier in TIERS[:2])

@@ -65,7 +65,8 @@ def _median(values: Sequence[float], otherwise: float) -> float:
 
 def _background(fitted: Pair, requests: Sequence[Recorded]) -> BackgroundConfig:
     """Background requests that load the edge as much as it has reported.  Unchanged if the scenario simulates other devices."""
-    before, job_s = fitted.scenario.background, background_job_s(*fitted)
+    before = fitted.scenario.background
+    job_s = background_job_s(*fitted)
     loads = [min(each.observation.neighbours_load, LARGEST_LOAD) for each in requests if each.observation.nodes[1].reachable]
     if len(loads) < MIN_SAMPLES or not job_s or fitted.scenario.topology.num_devices > 1:
         return before
@@ -80,7 +81,8 @@ def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:
     if len(views) < MIN_SAMPLES:
         return before
     logs = np.log([max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S) for view in views])
-    median, sigma = float(np.exp(np.median(logs))), min(MAD_TO_SIGMA * float(np.median(abs(logs - np.median(logs)))), 3.0)
+    median = float(np.exp(np.median(logs)))
+    sigma = min(MAD_TO_SIGMA * float(np.median(abs(logs - np.median(logs)))), 3.0)
     shape = before.rate if isinstance(before.rate, CellularRate) else CellularRate(median_bytes_per_s=median, fade_factor=1.0)
     delay_s = statistics.median(view.delay_s for view in views)
     return replace(before, emulated=True, rate=replace(shape, median_bytes_per_s=median, sigma=sigma), delay_s=delay_s)

@@ -29,7 +29,8 @@ def profile_remote(scenario: Scenario, nodes: RemoteNodes, progress: Progress) -
 
     Raises PeerLost or SystemFailure if a node fails meanwhile.
     """
-    replace, model_dir = msgspec.structs.replace, ensure_model(scenario.model)
+    replace = msgspec.structs.replace
+    model_dir = ensure_model(scenario.model)
     loaded = variant_memory(model_dir, progress)
     with kept_awake(scenario.evaluation.keep_awake) as awake:
         profile = measure_stages(scenario, nodes.addresses, between(progress, 0.0, 0.8), insecure=nodes.insecure)

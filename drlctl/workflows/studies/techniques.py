@@ -93,7 +93,8 @@ def _codecs(scenario: Scenario) -> tuple[str, ...]:
 
 def in_blocks(scenario: Scenario) -> Scenario:
     """The scenario evaluated on as many requests, in shorter episodes."""
-    seeds, num_requests = scenario.evaluation.seeds, scenario.evaluation.num_requests
+    seeds = scenario.evaluation.seeds
+    num_requests = scenario.evaluation.num_requests
     length = max(SHORTEST_BLOCK, -(-len(seeds) * num_requests // NUM_BLOCKS))
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=tuple(range(seeds[0], seeds[0] + NUM_BLOCKS)), num_requests=length)
     return msgspec.structs.replace(scenario, evaluation=evaluation)

@@ -69,14 +69,17 @@ class Learner:
     def __init__(self, pair: Pair, bundle: Bundle, folder: Path, key: OwnKey | None, timesteps: int | None = None) -> None:
         """`bundle`: the controller's, which was trained with `pair`.  Raises InvalidBundle if it is for another scenario."""
         bundle.check_model(pair.scenario)
-        trained, scenario = bundle.manifest, pair.scenario
+        trained = bundle.manifest
+        scenario = pair.scenario
         if trained.provenance.scenario != scenario.name or trained.cost_model.objective != scenario.objective:
             raise InvalidBundle(
                 f"the bundle was trained for scenario {trained.provenance.scenario!r}, and {scenario.name!r} has another name or"
                 " objective; give the scenario of its training"
             )
         check_refitted(trained.cost_model, build_cost_model(pair.profile, scenario, trained.cost_model.decisions))
-        self._folder, self._key, self._timesteps = folder, key, timesteps
+        self._folder = folder
+        self._key = key
+        self._timesteps = timesteps
         self._known = {bundle.manifest.digest: (pair, bundle)}
         """The operator's policy first, then the one in use and the last candidate."""
         self._seed = 0

@@ -47,7 +47,8 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
 
 def train_part(part: Part, progress: Progress) -> Trained:
     """Train in the part's folder, from its last checkpoint if there is one.  Raises what `train` raises."""
-    training, folder = part.argument, part.folder
+    training = part.argument
+    folder = part.folder
     assert isinstance(training, Training)
     assert folder is not None, "a training needs a folder"
     result = train(
@@ -115,7 +116,8 @@ def has_result(out: Path) -> bool:
 
 def free_folder(out: Path) -> Path:
     """The folder, or the first of FOLDER-2, FOLDER-3, ... if it has a result."""
-    number, folder = 1, out
+    number = 1
+    folder = out
     while has_result(folder):
         number += 1
         folder = out.with_name(f"{out.name}-{number}")

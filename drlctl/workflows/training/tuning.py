@@ -55,7 +55,8 @@ def tune(
     A trial is a training with other settings than `training`, except those in `fixed`.  Its value is the cost on the held-out episodes.
     Raises what `spread` raises.
     """
-    space, running = search_space(training.algo, fixed), dict[str, Any]()
+    space = search_space(training.algo, fixed)
+    running = dict[str, Any]()
 
     def trials() -> Iterator[Part]:
         for _ in range(num_trials):

@@ -45,7 +45,8 @@ class EventSim:
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.workload.num_requests
-        self.num_envs, self._expected_error = num_envs, expected_error
+        self.num_envs = num_envs
+        self._expected_error = expected_error
         self._constants = SimulationConstants(scenario, profile, split)
         self._answers = Answers(self.cost_model, profile, split, expected_error)
         self._predictor = Predictor(self.cost_model)
@@ -57,7 +58,8 @@ class EventSim:
         first = [int(seed) for seed in seeds]
         if len(first) != self.num_envs:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
-        self._rng, self._tau = np.random.default_rng([seed & 0xFFFFFFFF for seed in first]), tau
+        self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
+        self._tau = tau
         return self._start(first)
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
@@ -68,13 +70,16 @@ class EventSim:
         for env, (request, action) in enumerate(zip(self._requests, chosen.tolist(), strict=True)):
             if request.needs_decision:
                 request_id = request.observation.request_id
-                self._actions[env][request_id], self._pending[env][request_id] = action, predicted[env]
-                decision, tau = self.decisions[action], taus[env]
+                self._actions[env][request_id] = action
+                self._pending[env][request_id] = predicted[env]
+                decision = self.decisions[action]
+                tau = taus[env]
                 self._episodes[env].decide(request_id, decision if tau is None else msgspec.structs.replace(decision, tau=tau))
         self._index += 1
         over = self._index == self.num_requests
         requests = [episode.next_request() for episode in self._episodes]
-        ended, loss_drop = self._take_ended(), self._take_loss_drop()
+        ended = self._take_ended()
+        loss_drop = self._take_loss_drop()
         job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
         raw = self._start(self._rng.integers(2**32, size=self.num_envs).tolist()) if over else self._observe(requests)
         return SimStep(

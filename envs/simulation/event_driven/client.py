@@ -23,7 +23,10 @@ class DeviceClient:
     def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int = 0) -> None:
         """`index`: index of the device."""
         self.device = device
-        self._constants, self._clock, self._seed, self._index = constants, clock, seed, index
+        self._constants = constants
+        self._clock = clock
+        self._seed = seed
+        self._index = index
         self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples)
         self.inputs: dict[int, SimulatedInput] = {}
         """Request id -> input, for requests that were sent."""
@@ -38,11 +41,13 @@ class DeviceClient:
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
         self.inputs[request_id].decision = decision
-        answer, at_s = Decided(request_id=request_id, decision=decision), self._clock.now_s + self._constants.profile.overheads.base_s
+        answer = Decided(request_id=request_id, decision=decision)
+        at_s = self._clock.now_s + self._constants.profile.overheads.base_s
         self._clock.at(at_s, self.device.receive, "controller", CONTROLLER, answer)
 
     def _submit(self, request_id: int) -> None:
-        scenario, example = self._constants.scenario, int(self.requests.example[request_id])
+        scenario = self._constants.scenario
+        example = int(self.requests.example[request_id])
         own_picture = -1 - request_id - self._index * scenario.workload.num_requests  # unique among the requests of all devices
         self.inputs[request_id] = SimulatedInput(example, own_picture if self.requests.perturbed[request_id] else example)
         workload = scenario.workload

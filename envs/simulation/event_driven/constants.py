@@ -40,7 +40,9 @@ class SimulationConstants:
 
     def __init__(self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None) -> None:
         """`examples`: the split's pictures; None loads them if the simulation needs them."""
-        self.scenario, self.profile, self.split = scenario, profile, split
+        self.scenario = scenario
+        self.profile = profile
+        self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
         self.examples = pictures_of(scenario, self.num_examples, split, examples) if needs_pictures(scenario) else None
         spec = spec_of(self.examples.images[0]) if self.examples is not None else None
@@ -80,7 +82,8 @@ class SimulationConstants:
 
         Raises InvalidProfile if neither the scenario nor the profile has it.
         """
-        batching, profile = self.scenario.topology.tier(tier).batching, self.profile
+        batching = self.scenario.topology.tier(tier).batching
+        profile = self.profile
         if batching.max_batch == 1:
             return {}
         if batching.fixed_fraction is not None:

@@ -47,7 +47,8 @@ class EventEpisode:
 
     def __init__(self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None) -> None:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
-        self._constants, self._clock = constants, Clock()
+        self._constants = constants
+        self._clock = Clock()
         self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
         first, *others = (self.nodes[config.name] for config in constants.configs if config.tier == "device")
         assert isinstance(first.machine, DeviceMachine)
@@ -85,13 +86,15 @@ class EventEpisode:
     def abandon(self, request_id: int) -> None:
         """End a request for which there will be no decision, as if the device had refused it."""
         scenario = self._constants.scenario
-        message, limit_s = "there was no decision for this request", scenario.workload.deadline_s
+        message = "there was no decision for this request"
+        limit_s = scenario.workload.deadline_s
         self._abandoned.add(request_id)
         self._finish(Outcome(request_id=request_id, status="overload", message=message, deadline_s=limit_s))
 
     def take_ended(self) -> tuple[Outcome, ...]:
         """Requests that ended since the last call, in the order in which they ended."""
-        ended, self._ended = tuple(self._ended), []
+        ended = tuple(self._ended)
+        self._ended = []
         return ended
 
     # ------------------------------------------------------------ before time zero
@@ -134,7 +137,8 @@ class EventEpisode:
     # ------------------------------------------------------------ background load
 
     def _send_background(self, index: int) -> None:
-        constants, decision = self._constants, self._constants.background
+        constants = self._constants
+        decision = self._constants.background
         work = background_work(constants.scenario.background, decision, index)
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
@@ -166,13 +170,15 @@ class EventEpisode:
         self._clock.at(self._clock.now_s + self._constants.profile.overheads.base_s, self._finish, self._with_overhead(outcome))
 
     def _with_overhead(self, outcome: Outcome) -> Outcome:
-        base_s, breakdown = self._constants.profile.overheads.base_s, outcome.breakdown
+        base_s = self._constants.profile.overheads.base_s
+        breakdown = outcome.breakdown
         delayed = msgspec.structs.replace(breakdown, client_s=breakdown.client_s + base_s)
         return msgspec.structs.replace(outcome, latency_s=outcome.latency_s + base_s, breakdown=delayed)
 
     def _observe(self, request_id: int) -> Observation:
         """The observation of a request that needs no decision."""
-        now_s, scenario = self._clock.now_s, self._constants.scenario
+        now_s = self._clock.now_s
+        scenario = self._constants.scenario
         expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
         request = DeviceRequest(
             task=Task(request_id=request_id, model=scenario.model, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
@@ -183,7 +189,8 @@ class EventEpisode:
 
     def _finish(self, outcome: Outcome) -> None:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""
-        simulated_input, profile = self._client.inputs[outcome.request_id], self._constants.profile
+        simulated_input = self._client.inputs[outcome.request_id]
+        profile = self._constants.profile
         leakage = outcome.leakage
         if outcome.decision is not None and outcome.link_bytes[0]:
             leakage = profile.variants[outcome.decision.variant].leakage[outcome.decision.cuts[0]]

@@ -23,7 +23,9 @@ class Pictures:
 
     def __init__(self, inputs: InputsConfig, examples: Examples | None, seed: int) -> None:
         """`examples`: the pictures of the split; None if `picture` is never called."""
-        self._inputs, self._examples, self._seed = inputs, examples, seed
+        self._inputs = inputs
+        self._examples = examples
+        self._seed = seed
 
     def picture(self, simulated_input: SimulatedInput) -> np.ndarray:
         """The picture of a request, perturbed if it has one of its own."""
@@ -37,7 +39,9 @@ class SimulatedInspector:
 
     def __init__(self, profile: Profile, tier: Tier, difficulty_of: Callable[[int], tuple[float, ...]]) -> None:
         """`difficulty_of`: returns the predicted difficulty of an example."""
-        self._profile, self._tier, self._difficulty_of = profile, tier, difficulty_of
+        self._profile = profile
+        self._tier = tier
+        self._difficulty_of = difficulty_of
 
     def inspect(self, job: Inspect, pictures: Pictures, started_at_s: float) -> Inspected:
         """The result of an inspection that starts at `started_at_s`."""

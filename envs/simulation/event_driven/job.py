@@ -45,8 +45,12 @@ class SimulatedJob:
         `tau`: the rule that sets tau; None: decisions set it.  `downlink`: a link for the job alone.
         """
         self.rounds = JobRounds(job, 1, tau)
-        self._job, self._clock, self._uplink, self._downlink = job, clock, uplink, downlink
-        self._start_s, self._last_s = start_s, last_s
+        self._job = job
+        self._clock = clock
+        self._uplink = uplink
+        self._downlink = downlink
+        self._start_s = start_s
+        self._last_s = last_s
         self._view = ClientJobView()
         self._busy_s = self._resumes_s = 0.0  # end of the device's work for requests; last or next start of local steps
         self._left_s = 0.0
@@ -70,8 +74,11 @@ class SimulatedJob:
 
     def _begin(self, drift: float) -> None:
         """Begin a round, whose weights have arrived.  `drift`: client drift of the previous round."""
-        now_s, rounds = self._clock.now_s, self.rounds
-        number, tau, loss = int(rounds.num_rounds[0]), int(rounds.tau_now[0]), float(rounds.loss[0])
+        now_s = self._clock.now_s
+        rounds = self.rounds
+        number = int(rounds.num_rounds[0])
+        tau = int(rounds.tau_now[0])
+        loss = float(rounds.loss[0])
         message = Round(
             request_id=0, job="", client="", round=number, tau=tau, reply_within_s=0.0, num_rounds=number, loss=loss, drift=drift
         )
@@ -81,12 +88,14 @@ class SimulatedJob:
             self._resume(max(self._busy_s, now_s))
 
     def _resume(self, at_s: float) -> None:
-        self._resumes_s, self._turn = at_s, self._turn + 1
+        self._resumes_s = at_s
+        self._turn = self._turn + 1
         self._clock.at(at_s + self._left_s, self._send, self._turn)
 
     def _send(self, turn: int) -> None:
         """Send the update at the end of the local steps. No simulated node receives it."""
-        now_s, number = self._clock.now_s, int(self.rounds.num_rounds[0])
+        now_s = self._clock.now_s
+        number = int(self.rounds.num_rounds[0])
         if turn != self._turn or now_s > self._last_s:
             return
         self._left_s = 0.0
@@ -120,7 +129,8 @@ class SimulatedJob:
     def view(self, at_s: float) -> JobView | None:
         """The device's view of the job; None before its first round."""
         if self._left_s > 0:
-            number, tau = int(self.rounds.num_rounds[0]), int(self.rounds.tau_now[0])
+            number = int(self.rounds.num_rounds[0])
+            tau = int(self.rounds.tau_now[0])
             done = math.floor(tau - self._remaining_s(at_s) / self._job.step_s + _ROUNDING)
             self._view.advance(number, max(0, done))
         return self._view.view(at_s, self._uplink.unacknowledged_bytes(self._sent_as) if self._sent_as is not None else 0)

@@ -62,7 +62,8 @@ def _pictures(profile: Profile, tier: Tier) -> PictureInput | None:
 
 
 def _variant(profile: Profile, name: str, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
-    num_exits, taken = len(profile.exit_ends), info.exit_taken.get(split, "")
+    num_exits = len(profile.exit_ends)
+    taken = info.exit_taken.get(split, "")
     counts = np.bincount([int(exit) for exit in taken], minlength=num_exits) if taken else np.zeros(num_exits)
     inputs = input_spec or _bytes_spec(info.cut_bytes[0])
     loading = profile.loading.variants.get(name) if profile.loading is not None else None

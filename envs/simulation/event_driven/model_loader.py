@@ -23,7 +23,10 @@ class SimulatedModelLoader:
 
     def __init__(self, clock: Clock, loading: LoadingProfile, manifest: Manifest, has_files: bool, done: Done) -> None:
         """`has_files`: whether the node has all files from the start, or none.  `done`: called with the result of each job."""
-        self._clock, self._loading, self._manifest, self._done = clock, loading, manifest, done
+        self._clock = clock
+        self._loading = loading
+        self._manifest = manifest
+        self._done = done
         self._size = {file.sha256: file.num_bytes for file in stored_files(manifest)}
         self._here = set(self._size) if has_files else set[str]()
         self._with_weights: set[Segment] = set()

@@ -23,7 +23,8 @@ class VirtualNode(ABC):
     """Sends events and Ticks to a state machine in virtual time. Subclasses perform its instructions."""
 
     def __init__(self, clock: Clock, machine: Machine) -> None:
-        self.machine, self._clock = machine, clock
+        self.machine = machine
+        self._clock = clock
         self._tick_s = np.inf
 
     def receive(self, source: Source, peer: bytes, message: Message, payload: Payload = NO_PAYLOAD, num_bytes: int = 0) -> None:

@@ -39,7 +39,8 @@ class SimulatedPayloads:
     """Makes payloads of one model with the sizes in its profile."""
 
     def __init__(self, profile: Profile, manifest: Manifest, split: str) -> None:
-        self._profile, self._manifest = profile, manifest
+        self._profile = profile
+        self._manifest = manifest
         self._file_bytes = profile.files.num_bytes[split] if profile.files is not None else ()
         self._content = memoryview(bytes(max(self._file_bytes, default=0)))
         self._known: dict[tuple[str, int, str], tuple[tuple[TensorSpec, ...], tuple[bytes, ...]]] = {}

@@ -26,7 +26,8 @@ class EventSystem:
 
     def __init__(self, scenario: Scenario, profile: Profile, *, split: str = "validation", examples: Examples | None = None) -> None:
         """`examples`: the split's pictures; None loads them if the simulation needs them."""
-        self.scenario, self.profile = scenario, profile
+        self.scenario = scenario
+        self.profile = profile
         self.cost_model = build_cost_model(profile, scenario, split=split)
         self._constants = SimulationConstants(scenario, profile, split, examples)
         self._least_cost = self._constants.decide_for_others
@@ -61,7 +62,8 @@ class EventSystem:
 
     def close(self) -> None:
         """End the episode."""
-        self._episode, self._request_id = None, -1
+        self._episode = None
+        self._request_id = -1
 
     def job_report(self) -> JobReport | None:
         """See TrainingSystem."""

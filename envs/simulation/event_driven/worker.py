@@ -40,11 +40,14 @@ class KnownAnswers:
 
     def __init__(self, profile: Profile, split: str, labels: np.ndarray | None) -> None:
         """`labels`: labels of the split's examples; None if no answer is reused for another example."""
-        self._profile, self._split, self._labels = profile, split, labels
+        self._profile = profile
+        self._split = split
+        self._labels = labels
         answers = 30.0 * np.eye(len(profile.classes), dtype=np.float32)
         if not profile.classes:
             num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-            answers, self._labels = np.arange(2 * num_examples, dtype=np.float32)[:, None], 2 * np.arange(num_examples)
+            answers = np.arange(2 * num_examples, dtype=np.float32)[:, None]
+            self._labels = 2 * np.arange(num_examples)
         self._answers = [pack([row]) for row in answers[:, None]]
         self._right: dict[tuple[Decision, int], list[bool]] = {}
         self._read: dict[tuple[int, int], tuple[Payload, ExitAnswer | None]] = {}
@@ -75,7 +78,10 @@ class Worker:
     """The worker of one tier."""
 
     def __init__(self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers) -> None:
-        self._profile, self._tier, self._payloads, self._answers = profile, tier, payloads, answers
+        self._profile = profile
+        self._tier = tier
+        self._payloads = payloads
+        self._answers = answers
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
         self._taken = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
         self._cached: dict[tuple[object, ...], RunCost] = {}
@@ -132,7 +138,9 @@ class Worker:
 
     def _compute_cost(self, run: Run, codec: str, leaves: int | None) -> RunCost:
         """Add the times of decoding, stages, heads and encoding up to the exit at which the request leaves."""
-        info, tier, profile = self._profile.variants[run.variant], self._tier, self._profile
+        info = self._profile.variants[run.variant]
+        tier = self._tier
+        profile = self._profile
         exit = run.exit if leaves is None else leaves
         stop = run.stop if leaves is None else profile.exit_ends[leaves]
         heads = [passed for passed in run.early if exit is None or passed <= exit]

@@ -26,7 +26,8 @@ class Background:
 
     def __init__(self, arrivals_s: Sequence[np.ndarray], service_s: float) -> None:
         self.service_s = service_s
-        num, most = len(arrivals_s), max(len(times) for times in arrivals_s)
+        num = len(arrivals_s)
+        most = max(len(times) for times in arrivals_s)
         self._last_s = max((float(times[-1]) for times in arrivals_s if len(times)), default=0.0)
         self._width = most + 1
         padded = np.full((num, self._width), np.inf)

@@ -16,7 +16,10 @@ class Devices:
 
     def __init__(self, setup: Setup, requests: RequestTable, to_uplink: WaitingList, job: JobRun | None = None) -> None:
         """`to_uplink`: receives requests that leave the device.  `job`: trains while the device is idle."""
-        self._setup, self._requests, self._to_uplink, self._job = setup, requests, to_uplink, job
+        self._setup = setup
+        self._requests = requests
+        self._to_uplink = to_uplink
+        self._job = job
         self.busy_s = np.zeros(requests.num_envs)
         """[N] time until which the device is busy."""
 
@@ -31,7 +34,9 @@ class Devices:
         `info`: see RunningEpisodes.info.  `loads_s`: see Telemetry.loads_s.
         Returns the resource demands, [Need.num, N], with 0 for refused requests.
         """
-        setup, table, now = self._setup, self._requests.table, self._requests.at(index)
+        setup = self._setup
+        table = self._requests.table
+        now = self._requests.at(index)
         examples = info[RequestInfo.example].astype(np.int64)
         exit_paths = setup.answers.exit_paths(actions, examples)
         needs = setup.needs.take(exit_paths, axis=1)
@@ -43,16 +48,21 @@ class Devices:
             needs[Need.local_s, refused] = -np.inf
         table[TableRow.needs, now] = needs[Need.kept]
         table[TableRow.flights, now] = self._episodes.flights(index)
-        table[TableRow.arrival_s, now], table[TableRow.expires_s, now] = info[RequestInfo.arrival_s], info[RequestInfo.expires_s]
-        table[TableRow.wrong, now], table[TableRow.exit_path, now] = setup.answers.wrong(exit_paths, examples), exit_paths
+        table[TableRow.arrival_s, now] = info[RequestInfo.arrival_s]
+        table[TableRow.expires_s, now] = info[RequestInfo.expires_s]
+        table[TableRow.wrong, now] = setup.answers.wrong(exit_paths, examples)
+        table[TableRow.exit_path, now] = exit_paths
         self._begin(index, info, needs, loads_s)
         if any_refused:
             table[TableRow.end_s, now][refused] = info[RequestInfo.arrival_s, refused] + setup.base_s
         return needs
 
     def _begin(self, index: int, info: np.ndarray, needs: np.ndarray, loads_s: np.ndarray) -> None:
-        setup, table, now = self._setup, self._requests.table, self._requests.at(index)
-        expires_s, on_device = info[RequestInfo.expires_s], needs[Need.on_device] > 0
+        setup = self._setup
+        table = self._requests.table
+        now = self._requests.at(index)
+        expires_s = info[RequestInfo.expires_s]
+        on_device = needs[Need.on_device] > 0
         joins_s = info[RequestInfo.arrival_s] + (setup.base_s / 2 + setup.look_s)
         if self._job is not None:
             self._job.compute(joins_s, self.busy_s)  # in the idle time until then
@@ -68,13 +78,17 @@ class Devices:
         table[TableRow.finish_s, now] = finish_s
         table[TableRow.end_s, now] = np.where(admitted, np.minimum(finish_s, expires_s), joins_s + setup.base_s / 2)
         sent_bytes = needs[Need.uplink_bytes] * handed
-        table[TableRow.sent_bytes, now], table[TableRow.unsent_bytes, now] = sent_bytes, needs[Need.uplink_bytes] - sent_bytes
+        table[TableRow.sent_bytes, now] = sent_bytes
+        table[TableRow.unsent_bytes, now] = needs[Need.uplink_bytes] - sent_bytes
         table[TableRow.device_busy_s, now] = needs[Need.device_s] * runs
         self._to_uplink.add(self._requests.entries(index)[handed], handed_s[handed])
 
     def _admits(self, needs: np.ndarray, at_s: np.ndarray, wait_s: np.ndarray, left_s: np.ndarray, loads_s: np.ndarray) -> np.ndarray:
         """Whether the device tries each request, as in runtime/node/device/observer.py."""
-        setup, pace, edge_s, cloud_s = self._setup, self._episodes.paces["uplink", "up"], needs[Need.edge_s], needs[Need.cloud_s]
+        setup = self._setup
+        pace = self._episodes.paces["uplink", "up"]
+        edge_s = needs[Need.edge_s]
+        cloud_s = needs[Need.cloud_s]
         envs = np.arange(self._requests.num_envs)
         sending_s = pace.time_of(pace.bytes_by(at_s, envs) + needs[Need.uplink_bytes], envs) - at_s
         needed_s = needs[Need.device_s] + sending_s + edge_s + cloud_s

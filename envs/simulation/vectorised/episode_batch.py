@@ -41,7 +41,8 @@ class EpisodeBatch:
 
     def __init__(self, setup: Setup, num_envs: int, own_price: OwnPrice | None = None) -> None:
         """`own_price` is used in place of the scenario's objective."""
-        self.setup, self.num_envs = setup, num_envs
+        self.setup = setup
+        self.num_envs = num_envs
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
         self.num_requests = setup.scenario.workload.num_requests
         self._network = Network(setup, num_envs)
@@ -97,7 +98,8 @@ class EpisodeBatch:
         until_s = self._forever if self.over else self.at_s
         self._telemetry.served(*self._network.advance(until_s))
         done = self.requests.table[TableRow.end_s][self.unfinished] <= until_s[self.unfinished & self.requests.env_mask]
-        ended, self.unfinished = self.unfinished[done], self.unfinished[~done]
+        ended = self.unfinished[done]
+        self.unfinished = self.unfinished[~done]
         outcomes = self._outcomes(ended)
         self._telemetry.ended(ended, outcomes.env)
         return outcomes
@@ -121,8 +123,10 @@ class EpisodeBatch:
 
         It simulates them to their end, and then restores the state.
         """
-        table, unfinished = self.requests.table, self.unfinished
-        before, state = table.take(unfinished, axis=1), self._network.save()
+        table = self.requests.table
+        unfinished = self.unfinished
+        before = table.take(unfinished, axis=1)
+        state = self._network.save()
         self._network.advance_requests(self._forever)
         outcomes = self._outcomes(unfinished)
         self._network.restore(state)

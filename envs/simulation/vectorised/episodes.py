@@ -33,7 +33,8 @@ class Pool:
     """P drawn episodes of R requests."""
 
     def __init__(self, setup: Setup, seeds: Sequence[int]) -> None:
-        self.num, self.num_requests = len(seeds), setup.scenario.workload.num_requests
+        self.num = len(seeds)
+        self.num_requests = setup.scenario.workload.num_requests
         drawn = [draw_requests(setup.scenario.workload, seed, setup.answers.num_examples) for seed in seeds]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
         last_s = arrival_s[:, -1]
@@ -73,8 +74,10 @@ class RunningEpisodes:
 
     def __init__(self, pool: Pool, workloads: np.ndarray, links: np.ndarray) -> None:
         self._pool = pool
-        self._first_request, self._first_flight = workloads * pool.num_requests, links * pool.num_requests
-        self.background, self.paces = pool.background, pool.paces
+        self._first_request = workloads * pool.num_requests
+        self._first_flight = links * pool.num_requests
+        self.background = pool.background
+        self.paces = pool.paces
         self.background.select(workloads)
         for pace in self.paces.values():
             pace.select(links)

@@ -39,7 +39,8 @@ class JobRun(JobRounds):
         self._ready_s = np.zeros(num)  # end of the idle time that was used for training, or arrival of the weights
         self.handed_s = np.full(num, NEVER)
         """Time at which the update joins the uplink's queue; NEVER during local steps and after it was sent."""
-        self._aggregated_s, self._lands_s = np.full(num, NEVER), np.zeros(num)
+        self._aggregated_s = np.full(num, NEVER)
+        self._lands_s = np.zeros(num)
         self._job_view.start(self.tau_now, self.loss)
         self._acknowledged = [(np.full(num, -NEVER), np.ones(num)) for _ in range(2)]
 
@@ -75,15 +76,20 @@ class JobRun(JobRounds):
         round.  `landed_s`: arrival of the new weights at the device.
         """
         self.handed_s[envs] = NEVER
-        self._aggregated_s[envs], self._ready_s[envs], self._lands_s[envs] = aggregated_s, landed_s, landed_s
+        self._aggregated_s[envs] = aggregated_s
+        self._ready_s[envs] = landed_s
+        self._lands_s[envs] = landed_s
         (last_s, last_rate), (before_s, before_rate) = self._acknowledged
-        before_s[envs], before_rate[envs] = last_s[envs], last_rate[envs]
-        last_s[envs], last_rate[envs] = acknowledged_s, self.up_bytes / sending_s
+        before_s[envs] = last_s[envs]
+        before_rate[envs] = last_rate[envs]
+        last_s[envs] = acknowledged_s
+        last_rate[envs] = self.up_bytes / sending_s
 
     def _begin_next(self, envs: np.ndarray) -> None:
         """Begin the next rounds of these environments."""
         drift = self.aggregate(envs, self._aggregated_s[envs])
-        self._left_s[envs], self._aggregated_s[envs] = self.work_s(envs), NEVER
+        self._left_s[envs] = self.work_s(envs)
+        self._aggregated_s[envs] = NEVER
         self._job_view.begin(envs, self._lands_s[envs], self.tau_now[envs], self.loss[envs], drift)
 
     def outstanding_bytes(self, now_s: np.ndarray) -> np.ndarray:

@@ -17,7 +17,8 @@ class JobObserver:
     def start(self, tau: np.ndarray, loss: np.ndarray) -> None:
         """Begin the first round, whose weights are on the device at time 0; `tau` and `loss` [N]."""
         self._present[:] = 0.0
-        self._present[_TAU], self._present[_LOSS] = tau, loss
+        self._present[_TAU] = tau
+        self._present[_LOSS] = loss
         self._before[:] = self._present
         self._decided[:] = -1.0
 
@@ -28,7 +29,9 @@ class JobObserver:
         """
         before = self._present[:, envs]
         self._before[:, envs] = before
-        number, lasted_s, drop = before[_NUM_ROUNDS] + 1, landed_s - before[_LANDED], before[_LOSS] - loss
+        number = before[_NUM_ROUNDS] + 1
+        lasted_s = landed_s - before[_LANDED]
+        drop = before[_LOSS] - loss
         self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift])
 
     def observe(self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray) -> np.ndarray:

@@ -97,12 +97,15 @@ class Network:
             self._send_update(job, updating)
 
     def _send_update(self, job: JobRun, envs: np.ndarray) -> None:
-        setup, up, down = self._setup, self._episodes.paces["uplink", "up"], self._episodes.paces["uplink", "down"]
+        setup = self._setup
+        up = self._episodes.paces["uplink", "up"]
+        down = self._episodes.paces["uplink", "down"]
         handed_s = job.handed_s[envs]
         end = np.maximum(up.bytes_by(handed_s, envs), self._uplink_busy[envs]) + job.up_bytes
         sent_s = up.time_of(end, envs)
         sending_s = sent_s - np.maximum(handed_s, self._uplink_busy_s[envs])
-        self._uplink_busy[envs], self._uplink_busy_s[envs] = end, sent_s
+        self._uplink_busy[envs] = end
+        self._uplink_busy_s[envs] = sent_s
         aggregated_s = sent_s + setup.uplink.delay_s + job.job.aggregation_s
         landed_s = down.time_of(down.bytes_by(aggregated_s, envs) + job.job.down_bytes, envs) + setup.uplink.delay_s
         job.sent(envs, sending_s, sent_s + 2 * setup.uplink.delay_s, aggregated_s, landed_s)
@@ -123,17 +126,20 @@ class Network:
     def _send_up(self, due: np.ndarray, handed_s: np.ndarray) -> Served:
         if len(due) == 0:
             return NONE_SERVED
-        setup, table = self._setup, self.requests.table
+        setup = self._setup
+        table = self.requests.table
         due, handed_s, line = self._line_up(due, handed_s)
         edge_s, cloud_s, on_edge, goes_on, num_bytes, _, flight_s = table[TableRow.edge_s : TableRow.uplink_flight_s + 1].take(due, axis=1)
-        expires_s, at_s = table[TableRow.expires_s][due] - setup.base_s / 2, handed_s - setup.uplink_half_s
+        expires_s = table[TableRow.expires_s][due] - setup.base_s / 2
+        at_s = handed_s - setup.uplink_half_s
         above_s = edge_s + cloud_s + 2 * setup.uplink.delay_s + 2 * setup.wan.delay_s * goes_on
         pace = self._episodes.paces["uplink", "up"]
         latest = _latest_start(pace, line.servers, at_s, num_bytes, expires_s - above_s)
         sent_s, sending_s, sent = _send(pace, line, handed_s, num_bytes, latest, self._uplink_busy, self._uplink_busy_s)
         if not sent.all():
             refused = due[~sent]
-            table[TableRow.unsent_bytes][refused], table[TableRow.sent_bytes][refused] = table[TableRow.sent_bytes][refused], 0.0
+            table[TableRow.unsent_bytes][refused] = table[TableRow.sent_bytes][refused]
+            table[TableRow.sent_bytes][refused] = 0.0
             self._refuse(refused, at_s[~sent])
             due, sent_s, sending_s, on_edge, flight_s, expires_s = (
                 values[sent] for values in (due, sent_s, sending_s, on_edge, flight_s, expires_s)
@@ -152,7 +158,9 @@ class Network:
     def _compute_at_edge(self, due: np.ndarray, at_s: np.ndarray) -> Served:
         if len(due) == 0:
             return NONE_SERVED
-        setup, table, pace = self._setup, self.requests.table, self._episodes.paces["wan", "up"]
+        setup = self._setup
+        table = self.requests.table
+        pace = self._episodes.paces["wan", "up"]
         due, at_s, line = self._line_up(due, at_s)
         work_s, cloud_s, _, goes_on, _, wan_bytes = table[TableRow.edge_s : TableRow.wan_bytes + 1].take(due, axis=1)
         sending_s = pace.time_of(pace.bytes_by(at_s, line.servers) + wan_bytes, line.servers) - at_s
@@ -160,12 +168,15 @@ class Network:
         latest_s = at_s + longest_wait_s(table[TableRow.edge_expires_s][due] - at_s - work_s - above_s)
         jobs_s, alone_s = self._episodes.background.by(at_s, line.servers)
         start_s, end_s = line.serve(np.maximum(at_s, alone_s) - jobs_s, work_s, self._edge_busy_s, latest_s - jobs_s)
-        start_s, end_s = start_s + jobs_s, end_s + jobs_s
+        start_s = start_s + jobs_s
+        end_s = end_s + jobs_s
         served = start_s <= latest_s
         if not served.all():
             self._refuse(due[~served], at_s[~served] + setup.uplink.delay_s)
             due, at_s, start_s, end_s, jobs_s, goes_on = (values[served] for values in (due, at_s, start_s, end_s, jobs_s, goes_on))
-        table[TableRow.edge_start_s][due], table[TableRow.edge_end_s][due], table[TableRow.edge_jobs_s][due] = start_s, end_s, jobs_s
+        table[TableRow.edge_start_s][due] = start_s
+        table[TableRow.edge_end_s][due] = end_s
+        table[TableRow.edge_jobs_s][due] = jobs_s
         ends_here = goes_on == 0
         self._hand_to_wan(due[~ends_here])
         self._answer(due[ends_here], end_s[ends_here])
@@ -177,10 +188,15 @@ class Network:
     def _send_on(self, due: np.ndarray, handed_s: np.ndarray) -> Served:
         if len(due) == 0:
             return NONE_SERVED
-        setup, table, pace = self._setup, self.requests.table, self._episodes.paces["wan", "up"]
+        setup = self._setup
+        table = self.requests.table
+        pace = self._episodes.paces["wan", "up"]
         due, handed_s, line = self._line_up(due, handed_s)
-        expires_s, at_s, flight_s = table[TableRow.edge_expires_s][due], handed_s - setup.wan_half_s, table[TableRow.wan_flight_s][due]
-        num_bytes, above_s = table[TableRow.wan_bytes][due], table[TableRow.cloud_s][due] + 2 * setup.wan.delay_s
+        expires_s = table[TableRow.edge_expires_s][due]
+        at_s = handed_s - setup.wan_half_s
+        flight_s = table[TableRow.wan_flight_s][due]
+        num_bytes = table[TableRow.wan_bytes][due]
+        above_s = table[TableRow.cloud_s][due] + 2 * setup.wan.delay_s
         latest = _latest_start(pace, line.servers, at_s, num_bytes, expires_s - above_s)
         sent_s, sending_s, sent = _send(pace, line, handed_s, num_bytes, latest, self._wan_busy, self._wan_busy_s)
         if not sent.all():
@@ -195,7 +211,8 @@ class Network:
     def _compute_in_cloud(self, due: np.ndarray, at_s: np.ndarray) -> Served:
         if len(due) == 0:
             return NONE_SERVED
-        setup, table = self._setup, self.requests.table
+        setup = self._setup
+        table = self.requests.table
         due, at_s, line = self._line_up(due, at_s)
         work_s = table[TableRow.cloud_s][due]
         latest_s = at_s + longest_wait_s(table[TableRow.cloud_expires_s][due] - at_s - work_s)
@@ -204,7 +221,8 @@ class Network:
         if not served.all():
             self._refuse(due[~served], at_s[~served] + setup.wan.delay_s + setup.uplink.delay_s)
             due, at_s, start_s, end_s = (values[served] for values in (due, at_s, start_s, end_s))
-        table[TableRow.cloud_start_s][due], table[TableRow.cloud_end_s][due] = start_s, end_s
+        table[TableRow.cloud_start_s][due] = start_s
+        table[TableRow.cloud_end_s][due] = end_s
         self._answer(due, self._down("wan", due, TableRow.wan_return_s, end_s) + setup.wan_half_s)
         return due, at_s
 
@@ -229,7 +247,8 @@ class Network:
 
     def _down(self, link: str, answered: np.ndarray, flight_s: int, at_s: np.ndarray) -> np.ndarray:
         """Arrival times of results that a link sends down from `at_s` on."""
-        pace, envs = self._episodes.paces[link, "down"], answered & self.requests.env_mask
+        pace = self._episodes.paces[link, "down"]
+        envs = answered & self.requests.env_mask
         sent_s = pace.time_of(pace.bytes_by(at_s, envs) + self._setup.result_bytes, envs)
         landed_s: np.ndarray = sent_s + self.requests.table[flight_s][answered]
         return landed_s
@@ -245,7 +264,8 @@ class Network:
         """Return to a saved state."""
         self._busy[:], saved = state
         for waiting, (entries, at_s) in zip(self._lists, saved, strict=True):
-            waiting.entries, waiting.at_s = entries, at_s
+            waiting.entries = entries
+            waiting.at_s = at_s
 
 
 NetworkState = tuple[np.ndarray, list[tuple[np.ndarray, np.ndarray]]]

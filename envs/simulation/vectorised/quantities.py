@@ -13,7 +13,9 @@ class EndedQuantities:
     """The quantities of the requests in `entries`, arrays [n].  `Quantities` defines them."""
 
     def __init__(self, setup: Setup, requests: RequestTable, entries: np.ndarray) -> None:
-        self._setup, self._requests, self._entries = setup, requests, entries
+        self._setup = setup
+        self._requests = requests
+        self._entries = entries
         columns = requests.table[TableRow.outcome].take(entries, axis=1)
         arrival_s, self._sending_s, finish_s, end_s, self._computing_s, self.uplink_bytes, self._wrong, self._exit_path = columns
         self.duration_s = end_s - arrival_s
@@ -38,8 +40,10 @@ class EndedQuantities:
         """Energy of computing before the deadline, of sending, and of receiving an answer; or that of the profile's table."""
         if self._setup.cost_model.joules:
             return self._setup.joules[self._exit_paths] * (self._finish_s > -np.inf)
-        compute, radio = self._setup.scenario.topology.compute_power, self._setup.scenario.topology.radio_power
-        busy_s, received_bytes = self._computing_s, 0.0
+        compute = self._setup.scenario.topology.compute_power
+        radio = self._setup.scenario.topology.radio_power
+        busy_s = self._computing_s
+        received_bytes = 0.0
         if self._setup.look_s:
             busy_s = busy_s + self._setup.look_s * (self._finish_s > -np.inf)  # not for refused requests
         if radio.radio_states.receive_slope_watts_per_byte_per_s:

@@ -34,7 +34,8 @@ class Line:
             turn = np.arange(len(servers)) - first[group]
             self._shape = int(turn.max()) + 1, len(first)
             self._place = turn * len(first) + group
-            self._groups, self._first = servers[first], first
+            self._groups = servers[first]
+            self._first = first
 
     def previous(self, values: np.ndarray, initial: np.ndarray) -> np.ndarray:
         """The value of the previous arrival at the same server, [n] in `order`.  The first arrival has `initial` [servers]."""
@@ -54,7 +55,9 @@ class Line:
             begin = np.maximum(arrive, busy[self.servers])
             busy[self.servers] = end = begin + work * (begin <= latest)
             return begin, end
-        turns, works, limits = self._turns(arrive), self._turns(work), self._turns(latest)
+        turns = self._turns(arrive)
+        works = self._turns(work)
+        limits = self._turns(latest)
         free = busy[self._groups]
         for turn, turn_work, limit in zip(turns, works, limits, strict=True):
             np.maximum(turn, free, out=turn)

@@ -43,7 +43,8 @@ class RequestTable:
     """State of every request of the running episodes."""
 
     def __init__(self, num_requests: int, num_envs: int) -> None:
-        self.num_requests, self.num_envs = num_requests, num_envs
+        self.num_requests = num_requests
+        self.num_envs = num_envs
         self._bits = max(num_envs - 1, 1).bit_length()
         self.env_mask = (1 << self._bits) - 1
         size = num_requests << self._bits
@@ -78,7 +79,8 @@ class WaitingList:
 
     def clear(self) -> None:
         """Remove all entries."""
-        self.entries, self.at_s = NOTHING, np.empty(0)
+        self.entries = NOTHING
+        self.at_s = np.empty(0)
 
     def add(self, entries: np.ndarray, at_s: np.ndarray) -> None:
         """Add entries that wait until `at_s`."""
@@ -88,10 +90,12 @@ class WaitingList:
 
     def due(self, until_s: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Remove and return (entries, times) with times up to `until_s` [N] of their environment, in their order."""
-        entries, at_s = self.entries, self.at_s
+        entries = self.entries
+        at_s = self.at_s
         if len(entries) == 0:
             return entries, at_s
         late = at_s > until_s[entries & self._env_mask]
-        self.entries, self.at_s = entries[late], at_s[late]
+        self.entries = entries[late]
+        self.at_s = at_s[late]
         np.logical_not(late, out=late)
         return entries[late], at_s[late]

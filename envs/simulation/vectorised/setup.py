@@ -30,12 +30,17 @@ class Setup:
     """The constants of one scenario, profile, cost model and split."""
 
     def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
-        topology, overheads = scenario.topology, profile.overheads
-        self.scenario, self.cost_model, self.job = scenario, cost_model, training_job(scenario, profile)
+        topology = scenario.topology
+        overheads = profile.overheads
+        self.scenario = scenario
+        self.cost_model = cost_model
+        self.job = training_job(scenario, profile)
         self.uplink = link_in_force(topology.uplink, profile.uplink)
         self.wan = link_in_force(topology.wan, profile.wan)
         self.result_bytes = float(profile.result_bytes)
-        self.base_s, self.uplink_half_s, self.wan_half_s = overheads.base_s, overheads.uplink_s / 2, overheads.wan_s / 2
+        self.base_s = overheads.base_s
+        self.uplink_half_s = overheads.uplink_s / 2
+        self.wan_half_s = overheads.wan_s / 2
         self.deadline_s = scenario.workload.deadline_s
         self.max_in_flight = topology.max_in_flight
         self.period_s = topology.telemetry_period_s
@@ -97,7 +102,8 @@ class Answers:
 
     def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool) -> None:
         self.num_examples = _num_examples(profile, split)
-        owners, exits = np.array(cost_model.exit_path_decision), np.array(cost_model.exit_path_exit)
+        owners = np.array(cost_model.exit_path_decision)
+        exits = np.array(cost_model.exit_path_exit)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         self._several = cost_model.num_exit_paths > cost_model.num_decisions
         self._step = _steps(cost_model, profile, split, self.num_examples) if self._several else None

@@ -70,7 +70,8 @@ class VectorSim:
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.workload.num_requests
-        self.num_envs, self._pool_size = num_envs, max(pool_size, num_envs)
+        self.num_envs = num_envs
+        self._pool_size = max(pool_size, num_envs)
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
@@ -86,8 +87,10 @@ class VectorSim:
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         more = self._rng.integers(2**32, size=self._pool_size - self.num_envs)
         if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
-            self._pool, self._drawn = Pool(self._setup, [*first, *more.tolist()]), first
-        own, self._tau = np.arange(self.num_envs), tau
+            self._pool = Pool(self._setup, [*first, *more.tolist()])
+            self._drawn = first
+        own = np.arange(self.num_envs)
+        self._tau = tau
         self._batch.start(RunningEpisodes(self._pool, own, own), tau)
         return self._batch.observe()
 
@@ -115,7 +118,8 @@ class VectorSim:
         )
 
     def _decide_taus(self, rows: np.ndarray) -> None:
-        job, traits = self.job, self.cost_model.job
+        job = self.job
+        traits = self.cost_model.job
         if job is None or traits is None:
             raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
         due = job.observe(self.at_s)[JOB_ROW["tau_due"]] > 0

@@ -33,16 +33,24 @@ class Telemetry:
     """The observations of N environments."""
 
     def __init__(self, setup: Setup, network: Network, num_envs: int) -> None:
-        self._setup, self._network, self._num_envs = setup, network, num_envs
+        self._setup = setup
+        self._network = network
+        self._num_envs = num_envs
         blank = RawState.empty(num_envs)
-        blank.uplink_delay_s, blank.wan_delay_s, blank.deadline_s = setup.uplink.delay_s, setup.wan.delay_s, setup.deadline_s
+        blank.uplink_delay_s = setup.uplink.delay_s
+        blank.wan_delay_s = setup.wan.delay_s
+        blank.deadline_s = setup.deadline_s
         self._blank = blank.matrix
 
     def start(self, episodes: RunningEpisodes) -> None:
         """Start episodes with empty queues, and with link rates that a probe has just measured."""
-        requests, period_s, paces = self._network.requests, self._setup.period_s, episodes.paces
-        self._background, self._envs = episodes.background, np.arange(self._num_envs)
-        self._trends, self._trends_at_s = Trends(), episodes.info(0)[RequestInfo.arrival_s] - self._setup.deadline_s
+        requests = self._network.requests
+        period_s = self._setup.period_s
+        paces = episodes.paces
+        self._background = episodes.background
+        self._envs = np.arange(self._num_envs)
+        self._trends = Trends()
+        self._trends_at_s = episodes.info(0)[RequestInfo.arrival_s] - self._setup.deadline_s
         self._counts = np.zeros(self._num_envs)
         self.loads_s = np.zeros((2, self._num_envs))
         """[2, N] computing time of the unfinished requests on edge and cloud."""
@@ -74,7 +82,8 @@ class Telemetry:
 
     def ended(self, ended: np.ndarray, envs: np.ndarray) -> None:
         """Remove requests that ended."""
-        table, num_envs = self._network.requests.table, self._num_envs
+        table = self._network.requests.table
+        num_envs = self._num_envs
         self._counts -= np.bincount(envs, table[TableRow.counts][ended], num_envs)
         self.loads_s[0] -= np.bincount(envs, table[TableRow.edge_s][ended], num_envs)
         self.loads_s[1] -= np.bincount(envs, table[TableRow.cloud_s][ended], num_envs)
@@ -85,22 +94,28 @@ class Telemetry:
 
     def observe(self, info: np.ndarray) -> RawState:
         """The observations at the arrival of requests with these data (see RunningEpisodes.info)."""
-        now_s, edge_s, cloud_s = info[RequestInfo.arrival_s], info[RequestInfo.edge_seen_s], info[RequestInfo.cloud_seen_s]
-        uplink, wan = self._uplink, self._wan
+        now_s = info[RequestInfo.arrival_s]
+        edge_s = info[RequestInfo.edge_seen_s]
+        cloud_s = info[RequestInfo.cloud_seen_s]
+        uplink = self._uplink
+        wan = self._wan
         uplink.acknowledge_until(now_s, TableRow.uplink_bytes, TableRow.sending_s, acknowledge=True, job=self._network.job)
         wan.acknowledge_until(edge_s, TableRow.wan_bytes, TableRow.wan_sending_s, acknowledge=False)
-        edge_s, cloud_s = np.maximum(edge_s, uplink.landed_s), np.maximum(cloud_s, wan.landed_s)
+        edge_s = np.maximum(edge_s, uplink.landed_s)
+        cloud_s = np.maximum(cloud_s, wan.landed_s)
         raw = self._blank.copy()
         np.maximum(self._network.device.busy_s - now_s, 0.0, out=raw[RAW["device_backlog_s"]])
         raw[RAW["edge_backlog_s"]], raw[RAW["edge_num_waiting"]] = self._observe_edge(edge_s)
         raw[RAW["cloud_backlog_s"]], raw[RAW["cloud_num_waiting"]] = self._observe_cloud(cloud_s)
         np.subtract(now_s, edge_s, out=raw[RAW["edge_age_s"]])
         np.subtract(now_s, cloud_s, out=raw[RAW["cloud_age_s"]])
-        raw[RAW["uplink_outstanding_bytes"]], raw[RAW["wan_outstanding_bytes"]] = uplink.outstanding_bytes, wan.outstanding_bytes
+        raw[RAW["uplink_outstanding_bytes"]] = uplink.outstanding_bytes
+        raw[RAW["wan_outstanding_bytes"]] = wan.outstanding_bytes
         job = self._network.job
         if job is not None:
             raw[RAW["uplink_outstanding_bytes"]] += job.outstanding_bytes(now_s)
-        raw[RAW["uplink_rate_bytes_per_s"]], raw[RAW["wan_rate_bytes_per_s"]] = uplink.rate_bytes_per_s, wan.rate_bytes_per_s
+        raw[RAW["uplink_rate_bytes_per_s"]] = uplink.rate_bytes_per_s
+        raw[RAW["wan_rate_bytes_per_s"]] = wan.rate_bytes_per_s
         np.subtract(now_s, uplink.measured_at_s, out=raw[RAW["uplink_age_s"]])
         np.subtract(now_s, wan.measured_at_s, out=raw[RAW["wan_age_s"]])
         raw[RAW["arrival_rate_per_s"]] = info[RequestInfo.arrival_rate_per_s]
@@ -110,8 +125,11 @@ class Telemetry:
             raw[RAW["radio_idle_s"]] = np.clip(now_s - self._network.radios.free_at_s, 0.0, LONGEST_IDLE_S)
         raw[RAW["neighbours_load"]] = load = info[RequestInfo.neighbours_load]
         self._trends = next_trends(self._trends, now_s - self._trends_at_s, uplink.rate_bytes_per_s, raw[RAW["edge_backlog_s"]], load)
-        raw[TREND_ROWS], self._trends_at_s = trend_rows(self._trends), now_s
-        predicted, sizes, examples = self._setup.difficulty, self._setup.file_bytes, info[RequestInfo.example].astype(np.int64)
+        raw[TREND_ROWS] = trend_rows(self._trends)
+        self._trends_at_s = now_s
+        predicted = self._setup.difficulty
+        sizes = self._setup.file_bytes
+        examples = info[RequestInfo.example].astype(np.int64)
         return RawState(
             raw,
             difficulty=predicted[:, examples] if predicted is not None else None,
@@ -135,7 +153,11 @@ class LinkEstimate:
     """The sender's estimate of a link, [N]."""
 
     def __init__(self, requests: RequestTable, pace: LinkPace, delay_s: float, phase_s: np.ndarray, period_s: float) -> None:
-        self._requests, self._pace, self._delay_s, self._phase_s, self._period_s = requests, pace, delay_s, phase_s, period_s
+        self._requests = requests
+        self._pace = pace
+        self._delay_s = delay_s
+        self._phase_s = phase_s
+        self._period_s = period_s
         num_envs = requests.num_envs
         self.rate_bytes_per_s = np.zeros(num_envs) + pace.rate_at(np.zeros(num_envs), np.arange(num_envs))
         self.measured_at_s = np.zeros(num_envs)
@@ -154,10 +176,13 @@ class LinkEstimate:
         acknowledged, landed_s = self.unacknowledged.due(now_s - self._delay_s)
         if len(acknowledged):
             order = landed_s.argsort()  # of several payloads in one environment the last assignment counts, and jitter reorders them
-            acknowledged, landed_s = acknowledged[order], landed_s[order]
-            envs, crossed_bytes = acknowledged & self._requests.env_mask, self._requests.table[num_bytes][acknowledged]
+            acknowledged = acknowledged[order]
+            landed_s = landed_s[order]
+            envs = acknowledged & self._requests.env_mask
+            crossed_bytes = self._requests.table[num_bytes][acknowledged]
             self.rate_bytes_per_s[envs] = crossed_bytes / self._requests.table[sending_s][acknowledged]
-            self.measured_at_s[envs], self.landed_s[envs] = landed_s + self._delay_s, landed_s
+            self.measured_at_s[envs] = landed_s + self._delay_s
+            self.landed_s[envs] = landed_s
             if acknowledge:
                 self.outstanding_bytes -= np.bincount(envs, crossed_bytes, len(now_s))
         outstanding = self.outstanding_bytes
@@ -170,7 +195,8 @@ class LinkEstimate:
 
     def overdue_s(self, now_s: np.ndarray, job: JobRun | None) -> np.ndarray:
         """[N] how late the uplink's next acknowledgement is, as in `LinkEstimator`; 0 while the job's update is on the link."""
-        table, overdue_s = self._requests.table, np.zeros(len(now_s))
+        table = self._requests.table
+        overdue_s = np.zeros(len(now_s))
         entries = self.unacknowledged.entries[::-1]  # so that the oldest of each environment is assigned last
         envs = entries & self._requests.env_mask
         from_s = np.maximum(table[TableRow.handed_s][entries] + 2 * self._delay_s, self.measured_at_s[envs])
@@ -187,7 +213,8 @@ class LinkEstimate:
         phase_s = self._phase_s[old]
         sent_s = phase_s + np.ceil((self.measured_at_s[old] + PROBE_AFTER_S - phase_s) / self._period_s) * self._period_s
         back = sent_s + 2 * self._delay_s <= now_s[old]
-        old, sent_s = old[back], sent_s[back]
+        old = old[back]
+        sent_s = sent_s[back]
         self.rate_bytes_per_s[old] = self._pace.rate_at(sent_s, old)
         self.measured_at_s[old] = sent_s + 2 * self._delay_s
 
@@ -197,7 +224,10 @@ class QueueReports:
 
     def __init__(self, requests: RequestTable, start_s: int, end_s: int, work_s: int) -> None:
         """`start_s`, `end_s` and `work_s`: rows of the table."""
-        self._requests, self._start_s, self._end_s, self._work_s = requests, start_s, end_s, work_s
+        self._requests = requests
+        self._start_s = start_s
+        self._end_s = end_s
+        self._work_s = work_s
         self._busy_s = np.full(requests.num_envs, -np.inf)
         self._present = NOTHING
         self._nobody = np.zeros(requests.num_envs)
@@ -212,7 +242,9 @@ class QueueReports:
         Returns the backlog, the number of the device's requests there, how many of them wait, and their part of the backlog.
         `jobs_s`: work of the background jobs that arrived by `report_s`.  `jobs_alone_s`: end of that work without requests.
         """
-        table, num_envs, mask = self._requests.table, self._requests.num_envs, self._requests.env_mask
+        table = self._requests.table
+        num_envs = self._requests.num_envs
+        mask = self._requests.env_mask
         reported, _ = self.unreported.due(report_s)
         if len(reported):
             self._add_reported(reported)
@@ -220,10 +252,14 @@ class QueueReports:
         backlog_s = np.maximum(np.maximum(self._busy_s + jobs_s, jobs_alone_s) - report_s, 0.0)
         if len(self._present) == 0:
             return backlog_s, self._nobody, self._nobody, self._nobody
-        ends_s, reports_s = table[self._end_s][self._present], report_s[self._present & mask]
+        ends_s = table[self._end_s][self._present]
+        reports_s = report_s[self._present & mask]
         stays = ends_s > reports_s
-        self._present, ends_s, reports_s = self._present[stays], ends_s[stays], reports_s[stays]
-        envs, starts_s = self._present & mask, table[self._start_s][self._present]
+        self._present = self._present[stays]
+        ends_s = ends_s[stays]
+        reports_s = reports_s[stays]
+        envs = self._present & mask
+        starts_s = table[self._start_s][self._present]
         return (
             backlog_s,
             np.bincount(envs, minlength=num_envs),

@@ -54,6 +54,7 @@ def over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
 
 def upload_times(num_clients: int, num_values: int, snr_db: float) -> tuple[float, float]:
     """MODELLED seconds of a round's uploads: over the air, and one after another on the same band.  Means over fading channels."""
-    spec, rng = AirSpec(snr_db=snr_db), np.random.default_rng(0)
+    spec = AirSpec(snr_db=snr_db)
+    rng = np.random.default_rng(0)
     costs = [upload_cost(spec, num_values, *fade(num_clients, rng)) for _ in range(NUM_DRAWS)]
     return float(np.mean([cost.upload_s for cost in costs])), float(np.mean([cost.ordinary_s for cost in costs]))

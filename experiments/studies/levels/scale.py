@@ -149,7 +149,8 @@ def placement(place: Place, manifest: Manifest, variant: str, topology: Topology
 
 def predicted_s(manifest: Manifest, decision: Decision, topology: Topology) -> float:
     """Latency without queues, seconds: computing at each tier's slowdown, sending the tensors, and link delays both ways."""
-    info, end = manifest.variants[decision.variant], manifest.end(decision)
+    info = manifest.variants[decision.variant]
+    end = manifest.end(decision)
     seconds = sum(topology.tier(tier).slowdown * manifest.expected_s(decision, tier) for tier in TIERS)
     for name, link, cut in zip(("uplink", "wan"), (topology.uplink, topology.wan), decision.cuts, strict=True):
         if cut < end and link.emulated:

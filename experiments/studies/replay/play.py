@@ -81,7 +81,8 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
     tables = [msgspec.structs.replace(table, file=str(folder.find(table.file))) for table in experiment.tables]
     profile = profile_from_tables(tables)
     stage = _Stage(folder, experiment, profile)
-    policies, players = tuple(dict.fromkeys((*experiment.policies, *more))), dict[str, Policy]()
+    policies = tuple(dict.fromkeys((*experiment.policies, *more)))
+    players = dict[str, Policy]()
     if clash := {row.name for row in experiment.rows}.intersection(policies):
         raise InvalidConfig(f"{experiment.name!r} has a row with the name of drlctl's policy {min(clash)!r}; rename the row")
     for row in experiment.rows:
@@ -111,7 +112,9 @@ class Listed:
     """Takes the decisions of a list in turn."""
 
     def __init__(self, name: str, decisions: Sequence[Decision]) -> None:
-        self.name, self.decisions, self._first = name, decisions, 0
+        self.name = name
+        self.decisions = decisions
+        self._first = 0
 
     def reset(self, seed: int) -> None:
         """Begin with the decision of request `seed`."""
@@ -129,7 +132,10 @@ class _WithDeadlines:
     """
 
     def __init__(self, policy: Policy, deadlines_s: Sequence[float], decisions: CostModel) -> None:
-        self.name, self._policy, self._deadlines_s, self._first = policy.name, policy, deadlines_s, 0
+        self.name = policy.name
+        self._policy = policy
+        self._deadlines_s = deadlines_s
+        self._first = 0
         self._predictor = Predictor(decisions)
 
     def reset(self, seed: int) -> None:
@@ -147,7 +153,8 @@ class _Stage:
     """The simulator of one experiment."""
 
     def __init__(self, folder: Folder, experiment: Experiment, profile: Profile) -> None:
-        self._folder, self._experiment = folder, experiment
+        self._folder = folder
+        self._experiment = experiment
         settings = folder.settings(experiment)
         workload = settings.get("workload", {})
         listed = experiment.deadlines_s if isinstance(experiment.deadlines_s, tuple) else tuple(folder.numbers(experiment.deadlines_s))
@@ -173,7 +180,8 @@ class _Stage:
 
     def _decision(self, config: DecisionConfig, row: CsvRow) -> Decision:
         profile = self._system.profile
-        blocks, variant = profile.table_cuts, row.fill(config.variant) or next(iter(profile.variants))
+        blocks = profile.table_cuts
+        variant = row.fill(config.variant) or next(iter(profile.variants))
         numbers = [row.fill(str(value)) for value in (*config.cuts, blocks[-1] if config.exit is None else config.exit)]
         try:
             p, q, end = (blocks.index(int(number)) for number in numbers)
@@ -238,7 +246,8 @@ class _Stage:
 
     def _weights(self, actions: np.ndarray, exits: np.ndarray) -> np.ndarray:
         """Weights of the requests, with which each decision's exits have the shares that they have among all inputs."""
-        model, weights = self.cost_model, np.ones(len(actions))
+        model = self.cost_model
+        weights = np.ones(len(actions))
         owners, path_exits, shares = (np.array(getattr(model, f"exit_path_{name}")) for name in ("decision", "exit", "share"))
         for action in np.unique(actions):
             mine = actions == action

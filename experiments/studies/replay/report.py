@@ -42,7 +42,8 @@ def verdicts(played: PlayedExperiment) -> list[str]:
 
 def _verdict(played: PlayedExperiment, row: PlayedRow, paper: PlayedRow) -> str:
     first = MEASURES[played.compare[0]]
-    ours, theirs = row.simulated[played.compare[0]], paper.simulated[played.compare[0]]
+    ours = row.simulated[played.compare[0]]
+    theirs = paper.simulated[played.compare[0]]
     gain = (ours - theirs) / theirs if theirs else ours - theirs
     if not first.more_is_better:
         gain = -gain

@@ -51,7 +51,8 @@ def cut_out(frame: Image.Image, region: Region, scale: int) -> np.ndarray:
     """
     if scale not in SCALES:
         raise InvalidInput(f"scale must be one of {SCALES}, got {scale}")
-    left, top = region.left * CELL, region.top * CELL
+    left = region.left * CELL
+    top = region.top * CELL
     box = (left, top, left + region.columns * CELL, top + region.rows * CELL)
     return np.ascontiguousarray(np.asarray(frame.reduce(scale, box=box)).transpose(2, 0, 1)[None])
 

@@ -68,7 +68,8 @@ def f1(reference: np.ndarray, reported: np.ndarray) -> float:
 
 def hold_last(answers: Sequence[np.ndarray | None], before: np.ndarray) -> list[np.ndarray]:
     """The report for every frame: its answer, or the last one for a skipped or failed frame; `before` until the first answer."""
-    report, last = [], before
+    report = []
+    last = before
     for answer in answers:
         last = last if answer is None else answer
         report.append(last)

@@ -50,7 +50,8 @@ def most_promising(measured: Sequence[MeasuredSetting], policy: Reprofiling) -> 
     """The k best settings: those that reach the target by rising cost, then the others by falling accuracy."""
 
     def rank(each: MeasuredSetting) -> tuple[bool, float, float]:
-        holds, cost = each.accuracy >= policy.target, each.cost.by(policy.cost)
+        holds = each.accuracy >= policy.target
+        cost = each.cost.by(policy.cost)
         return (not holds, *((cost, -each.accuracy) if holds else (-each.accuracy, cost)))
 
     return tuple(each.setting for each in sorted(measured, key=rank)[: policy.num_kept])

@@ -60,11 +60,15 @@ def run_reprofiled(
     The first frames are reported with the golden setting.  `learnt`: measurements of all settings on earlier frames, for the first
     candidates.
     """
-    kept, num_profiling = most_promising(learnt, policy), 0
-    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[KnobSetting]()
+    kept = most_promising(learnt, policy)
+    num_profiling = 0
+    analyses = list[Analysis]()
+    reports = list[np.ndarray]()
+    chosen = list[KnobSetting]()
     for number, window in enumerate(policy.windows(len(frames))):
         now = [frames[index] for index in window]
-        head, tail = now[: policy.calibration], now[policy.calibration :]
+        head = now[: policy.calibration]
+        tail = now[policy.calibration :]
         everything = number > 0 and number % policy.full_every == 0
         candidates = tuple(each.setting for each in learnt) if everything else kept
         by_view = survey(tuple(dict.fromkeys((GOLDEN.view, *(each.view for each in candidates)))), head, analyse)
@@ -82,12 +86,16 @@ def run_reprofiled(
 
 def run_oracle(name: str, policy: Reprofiling, settings: Sequence[KnobSetting], by_view: AnalysesByView, blank: np.ndarray) -> StreamReport:
     """Use the best setting of each window, known in advance and measured for free: a bound for all policies."""
-    analyses, reports, chosen = list[Analysis](), list[np.ndarray](), list[KnobSetting]()
+    analyses = list[Analysis]()
+    reports = list[np.ndarray]()
+    chosen = list[KnobSetting]()
     for window in policy.windows(len(by_view[GOLDEN.view])):
         now = {view: given[window.start : window.stop] for view, given in by_view.items()}
         setting = cheapest(measure(settings, now, blank), policy.target, policy.cost)
         followed, reported = _follow(setting, range(len(window)), lambda view, index, now=now: now[view][index], blank)  # type: ignore[misc]
-        analyses, reports, chosen = [*analyses, *followed], [*reports, *reported], [*chosen, setting]
+        analyses = [*analyses, *followed]
+        reports = [*reports, *reported]
+        chosen = [*chosen, setting]
     return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=0, settings=tuple(chosen))
 
 

@@ -71,8 +71,10 @@ def training_crops(frames: np.ndarray, moving: np.ndarray, copies: int, rng: np.
 
     Frames uint8 [N, H, W, 3] and masks bool [N, H, W] -> (uint8 [N * copies, h, w, 3], bool [N * copies, rows, columns])
     """
-    height, width = frames.shape[1] - CELL, frames.shape[2] - CELL
-    crops, masks = [], []
+    height = frames.shape[1] - CELL
+    width = frames.shape[2] - CELL
+    crops = []
+    masks = []
     for frame, mask in zip(frames, moving, strict=True):
         for top, left in rng.integers(0, CELL + 1, (copies, 2)):
             turn = slice(None, None, -1 if rng.random() < 0.5 else 1)

@@ -34,7 +34,8 @@ _DECODER = msgspec.msgpack.Decoder(Annotated[list[_Row], msgspec.Meta(max_length
 
 def write_page(answers: Iterable[StoredAnswer]) -> tuple[np.ndarray, int | None]:
     """A page of the first answers as a uint8 tensor, and the number of the last one on it; None for an empty page."""
-    rows, num_bytes = list[_Row](), 0
+    rows = list[_Row]()
+    num_bytes = 0
     for answer in answers:
         tensors = [(spec_of(tensor), tensor.tobytes()) for tensor in answer.tensors]
         rows.append(_Row(answer.number, answer.question, answer.key.digest, answer.key.sketch, tensors, answer.left_s))

@@ -178,7 +178,8 @@ class ResultCache:
         return Hit(tensors=entry.tensors, kind=kind)
 
     def _similar(self, question: Question, sketch: bytes | None) -> Hit | None:
-        bound, index = self._config.max_distance, self._indices.get(question)
+        bound = self._config.max_distance
+        index = self._indices.get(question)
         found = index.nearest(sketch, bound) if index is not None and sketch is not None and bound is not None else None
         return None if found is None else self._hit((question, found[0]), "similar")
 

@@ -142,7 +142,8 @@ def _with_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Re
     if name not in LAYOUTS:
         layouts = "; ".join(f"{name}: {layout.shapes}" for name, layout in LAYOUTS.items())
         raise InvalidModel(f"name the layout of a detector's answer with --boxes, got {name!r} and {_shapes(seen)}. Layouts are {layouts}")
-    layout, default = LAYOUTS[name], Reading()
+    layout = LAYOUTS[name]
+    default = Reading()
     overlap = default.max_overlap if layout.has_duplicates else 1.0
     sources = [*sources, Source(ASSUMED, Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap))]
     names = known.output.split(",") if known.output else _layout_outputs(name, seen)

@@ -122,7 +122,8 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     """Raise InvalidConfig for an option that has no effect on this model."""
-    pictures, own = spec.pictures or PictureSpec(), spec.own_inputs[0]
+    pictures = spec.pictures or PictureSpec()
+    own = spec.own_inputs[0]
     needs = {
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
         "a crop to a smaller input": (("resize",), pictures.fit == "crop" and pictures.resize >= min(spec.input.shape[2:], default=0)),
@@ -146,7 +147,9 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 
 
 def _find_network(target: str, options: ModelOptions) -> _Network:
-    name, path, folder = Path(target).stem, Path(target), None
+    name = Path(target).stem
+    path = Path(target)
+    folder = None
     if target.startswith(hub.SCHEME):
         name, folder, file = hub.fetch(target)
         if file is None:

@@ -240,7 +240,8 @@ def _with_answers(
     spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
 ) -> tuple[Manifest, dict[str, Examples]]:
     """The manifest with warnings about the untouched model's answers, and the examples, which get these as labels if they have none."""
-    kind, splits = kind_of(manifest), dict(splits)
+    kind = kind_of(manifest)
+    splits = dict(splits)
 
     def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
         outputs = original.answer(examples.inputs(index))[-1 if len(manifest.exit_ends) > 1 else 0 :]

@@ -53,7 +53,8 @@ def evaluate(engine: Engine, examples: Examples) -> dict[str, VariantQuality]:
 
 def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> VariantQuality:
     """Only logits of classes have an entropy; for other answers it is 0."""
-    ends, kind = engine.manifest.exit_ends, kind_of(engine.manifest)
+    ends = engine.manifest.exit_ends
+    kind = kind_of(engine.manifest)
     reading = engine.manifest.reading
     scores, entropies = np.zeros((2, len(ends), len(examples.labels)))
 
@@ -104,7 +105,8 @@ def _reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, t
         segments += [(variant, stage, stage + 1, None) for stage in range(manifest.num_stages)]
         segments += [(variant, end, end, exit) for exit, end in enumerate(manifest.exit_ends)]
     inputs = {variant: engine.tensors_at_cuts(variant, given) for variant in manifest.variants}
-    rounds, start_s = list[list[float]](), time.perf_counter()
+    rounds = list[list[float]]()
+    start_s = time.perf_counter()
     while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S):
         rounds.append([_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
     seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))

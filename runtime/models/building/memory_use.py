@@ -48,7 +48,8 @@ def _load_in_new_process(directory: Path, variant: str) -> int:
 
 def growth_bytes(directory: Path, variant: str) -> int:
     """Load a variant in this process, and return the growth of the resident set.  Raises UnknownModel."""
-    engine, process = Engine(directory), psutil.Process()
+    engine = Engine(directory)
+    process = psutil.Process()
     gc.collect()
     before_bytes = process.memory_info().rss
     engine.preload(variant=variant)

@@ -35,7 +35,8 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
     """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
     thin, arrays = detach_weights(graph)
-    segments, reasons = {}, {}
+    segments = {}
+    reasons = {}
     for start, stop, exit in thin.segments():
         key = segment_key(start, stop, exit)
         segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), thin.ranks, arrays)

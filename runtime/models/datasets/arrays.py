@@ -25,7 +25,8 @@ from drlctl.runtime.errors import InvalidDataset
 
 T = TypeVar("T")
 
-LABELS, CLASSES = "labels", "classes"
+LABELS = "labels"
+CLASSES = "classes"
 SUFFIXES = frozenset({".npy", ".npz"})
 MAX_BYTES = 2**31
 """Largest size of all arrays in a file.  It also protects against damaged and malicious files."""
@@ -52,7 +53,8 @@ def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
     """
     inputs = _read(path)
     extras = {name: inputs.pop(name) for name in (LABELS, CLASSES) if name in inputs and name not in names}
-    labels, classes = extras.get(LABELS), extras.get(CLASSES, np.empty(0, dtype=str))
+    labels = extras.get(LABELS)
+    classes = extras.get(CLASSES, np.empty(0, dtype=str))
     if not inputs:
         raise InvalidDataset(f"{path} must have an array [N, ...] for each input of the network, got none")
     if labels is not None and (labels.ndim != 1 or labels.dtype.kind not in "iu" or labels.min(initial=0) < 0):

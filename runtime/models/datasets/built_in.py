@@ -47,7 +47,8 @@ def load_built_in(name: str, seed: int) -> Dataset:
 
 def _path(name: str, seed: int) -> Path:
     """The cache file, which depends on the seed, the code and the versions of libraries."""
-    digest, here = hashlib.sha256(), Path(__file__).parent
+    digest = hashlib.sha256()
+    here = Path(__file__).parent
     for source in (f"{name}.py", *_SOURCES):
         digest.update(read_source((here / source).read_bytes()).sha256.encode())
     digest.update(" ".join(map(version, _LIBRARIES)).encode())

@@ -18,7 +18,9 @@ from drlctl.runtime.pictures import check_size
 
 SHAPE = (3, 32, 32)
 RECORD_BYTES = 1 + 3 * 32 * 32
-TRAIN_PATTERN, TEST_NAME, CLASSES_NAME = "data_batch_*.bin", "test_batch.bin", "batches.meta.txt"
+TRAIN_PATTERN = "data_batch_*.bin"
+TEST_NAME = "test_batch.bin"
+CLASSES_NAME = "batches.meta.txt"
 NUM_CLASSES = 10
 """Number of classes without a file of class names."""
 
@@ -53,7 +55,8 @@ def _read(files: Sequence[Path]) -> Examples:
         batches = [parse_records(file.read_bytes(), file) for file in files]
     except OSError as exc:
         raise InvalidDataset(f"cannot read the batches in {files[0].parent}: {exc}") from exc
-    images, labels = [batch.images for batch in batches], [batch.labels for batch in batches]
+    images = [batch.images for batch in batches]
+    labels = [batch.labels for batch in batches]
     return Examples(images=np.concatenate(images), labels=np.concatenate(labels))
 
 

@@ -25,7 +25,8 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _check(name: str, part: Examples, shape: tuple[int, ...], num_classes: int) -> None:
-    images, labels = part.array, part.labels
+    images = part.array
+    labels = part.labels
     if images.size == 0:
         raise InvalidDataset(f"part {name!r} must have pictures that are not empty, got {list(images.shape)}")
     if images.shape[1:] != shape:

@@ -41,7 +41,8 @@ def load(path: Path) -> Dataset:
     """Read "train", and "test" if it exists.  The names of classes are numbers.  Raises InvalidDataset."""
     parts = {}
     for part, prefix in _PREFIXES.items():
-        images, labels = _find(path, f"{prefix}-images", 3), _find(path, f"{prefix}-labels", 1)
+        images = _find(path, f"{prefix}-images", 3)
+        labels = _find(path, f"{prefix}-labels", 1)
         if images is not None and labels is not None:
             parts[part] = Examples(images=read_idx(images, 3)[:, None, None], labels=read_idx(labels, 1).astype(np.int64))
         elif images is not None or labels is not None:

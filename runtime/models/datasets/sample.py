@@ -58,7 +58,8 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
         return _sample_arrays(spec, Path(spec.dataset))
     is_sound = spec.sampling_rate_hz > 0
     if spec.labels == "data" and not is_sound and (spec.dataset in BUILT_IN or detect(Path(spec.dataset)) != "folder"):
-        dataset, sizes = load_dataset(spec.dataset), SIZES | ({"train": None} if spec.is_trained_here else {})
+        dataset = load_dataset(spec.dataset)
+        sizes = SIZES | ({"train": None} if spec.is_trained_here else {})
         return dataset.classes, {part: _first(dataset.splits[part], size, spec) for part, size in sizes.items()}
     if spec.labels == "data":
         classes, parts = folder.list_pictures(Path(spec.dataset), find_sounds if is_sound else find_pictures)
@@ -67,7 +68,8 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
             parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
     else:
         files = find_sounds(Path(spec.dataset), "**/*") if is_sound else find_all_pictures(Path(spec.dataset))
-        classes, parts = (), {"test": [(file, NO_LABEL) for file in files]}
+        classes = ()
+        parts = {"test": [(file, NO_LABEL) for file in files]}
     total = sum(map(len, parts.values()))
     limits = {part: most or (SHARES[part] * total if spec.is_trained_here else size) for part, size in SIZES.items()}
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))

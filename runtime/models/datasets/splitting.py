@@ -33,7 +33,8 @@ def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples
 
 def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]:
     """Divide examples into (the rest, `count` examples), stratified.  Raises InvalidDataset if a class has too few examples."""
-    everything, labels = np.arange(len(examples.labels)), examples.labels
+    everything = np.arange(len(examples.labels))
+    labels = examples.labels
     try:
         rest, taken = train_test_split(everything, test_size=count, stratify=labels, random_state=seed)
     except ValueError as exc:

@@ -137,7 +137,8 @@ def _check_constants(graph: onnx.GraphProto, dependent: Sequence[onnx.NodeProto]
 
 def _needed_by(nodes: Sequence[onnx.NodeProto], outputs: Sequence[str]) -> set[int]:
     """Indices of the `nodes` that the outputs need."""
-    wanted, needed = set(outputs), set[int]()
+    wanted = set(outputs)
+    needed = set[int]()
     for index in reversed(range(len(nodes))):
         if not wanted.isdisjoint(nodes[index].output):
             needed.add(index)

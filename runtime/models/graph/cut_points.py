@@ -106,7 +106,8 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
     shapes = shapes_of(graph)
     exits = {at: exit for exit, at in enumerate(backbone.branches)}
     fused = _inside_quantised_layers(graph, backbone.nodes)
-    found, flops = [], 0
+    found = []
+    flops = 0
     for position in range(backbone.end + 1):
         tensors = backbone.alive(position) if position else tuple(value.name for value in graph.input)
         required = position == 0 or position in exits

@@ -31,7 +31,8 @@ def stage_like(model: onnx.ModelProto, reference: StagedGraph) -> StagedGraph:
     The model may have a further chain of operators, such as a resize or a narrow layer.
     Raises InvalidModel if operators, connections or outputs differ otherwise.
     """
-    ours, theirs = dependent_nodes(reference.model.graph), dependent_nodes(model.graph)
+    ours = dependent_nodes(reference.model.graph)
+    theirs = dependent_nodes(model.graph)
     names = _match(reference, model.graph, ours, theirs)
     outputs = [output.name for output in model.graph.output]
     if names is None or [names.get(name) for exit in reference.exit_outputs for name in exit] != outputs:

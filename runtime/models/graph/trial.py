@@ -59,7 +59,8 @@ def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inp
         opened = deepcopy(model)
         del opened.graph.output[:]
         opened.graph.output.extend(group)
-        session, wanted = trial_session(opened), [value.name for value in group]
+        session = trial_session(opened)
+        wanted = [value.name for value in group]
         for example in examples:
             yield dict(zip(wanted, session.run(wanted, dict(zip(inputs, example, strict=True))), strict=True))
     for example in examples:
@@ -75,7 +76,8 @@ def _groups(values: Sequence[onnx.ValueInfoProto]) -> Iterator[list[onnx.ValueIn
         num_bytes = math.prod(extent.dim_value for extent in kind.shape.dim) * helper.tensor_dtype_to_np_dtype(kind.elem_type).itemsize
         if group and size + num_bytes > MAX_GROUP_BYTES:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(value)
         size += num_bytes
     if group:

@@ -119,7 +119,9 @@ def _places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
     order = {node: index for index, node in enumerate(nodes)}
     last_use = {node: max((order[user] for user in node.users), default=-1) for node in run.tensors}
     total = sum(run.flops.values())
-    done, live, alone = 0, set[fx.Node](), []
+    done = 0
+    live = set[fx.Node]()
+    alone = []
     for index, node in enumerate(nodes):
         done += run.flops[node]
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}

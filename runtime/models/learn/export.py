@@ -193,13 +193,15 @@ def trace(module: nn.Module) -> fx.GraphModule:
     name = type(module).__name__
     modes = [(each, each.training) for each in module.modules()]
     try:
-        training, evaluation = fx.symbolic_trace(module.train()), fx.symbolic_trace(module.eval())
+        training = fx.symbolic_trace(module.train())
+        evaluation = fx.symbolic_trace(module.eval())
     except (ValueError, TypeError, RuntimeError) as exc:
         raise Untraceable(f"{name} cannot be traced: {exc}; its forward pass must not depend on values") from exc
     finally:
         for each, mode in modes:
             each.training = mode
-    nodes, others = list(evaluation.graph.nodes), list(training.graph.nodes)
+    nodes = list(evaluation.graph.nodes)
+    others = list(training.graph.nodes)
     found = [_difference(node, other) for node, other in zip(nodes, others, strict=False)]
     if len(nodes) != len(others) or None in found:
         raise Untraceable(

@@ -104,7 +104,8 @@ def _pooled(model: onnx.ModelProto, features: Sequence[Feature], examples: Seque
 
 def _fit(features: torch.Tensor, labels: torch.Tensor, num_classes: int) -> tuple[np.ndarray, np.ndarray]:
     """Weight [num_classes, F] and bias [num_classes] of a linear classifier, by L-BFGS on standardised features."""
-    mean, std = features.mean(0), features.std(0) + 1e-6
+    mean = features.mean(0)
+    std = features.std(0) + 1e-6
     scaled = (features - mean) / std
     weight = torch.zeros(num_classes, features.shape[1], requires_grad=True)
     bias = torch.zeros(num_classes, requires_grad=True)

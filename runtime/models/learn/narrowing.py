@@ -27,7 +27,8 @@ class NarrowLayer(nn.Module):
     def __init__(self, num_channels: int) -> None:
         super().__init__()
         self.reduce = nn.Conv2d(num_channels, NUM_NARROW, 2, 2, bias=False)
-        self.normalise, self.clip = nn.BatchNorm2d(NUM_NARROW), nn.ReLU6()
+        self.normalise = nn.BatchNorm2d(NUM_NARROW)
+        self.clip = nn.ReLU6()
         self.widen = nn.Conv2d(NUM_NARROW, num_channels, 1)
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:

@@ -38,13 +38,15 @@ def prune(network: nn.Module, example: torch.Tensor, *, flops_share: float, roun
     """
     importance: Importance = "batch_norm" if any(isinstance(module, _BatchNorm) for module in network.modules()) else "l1"
     target = flops_share * count_flops(network, example)
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     best: nn.Module | None = None
     for _ in range(NUM_BISECTIONS):
         ratio = (low + high) / 2
         smaller = remove_channels(network, example, ratio=ratio, importance=importance, round_to=round_to)
         if count_flops(smaller, example) <= target:
-            best, high = smaller, ratio
+            best = smaller
+            high = ratio
         else:
             low = ratio
     if best is None:

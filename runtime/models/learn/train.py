@@ -74,7 +74,8 @@ def train_network(
     `progress`: called with the completed share after each batch.
     Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
     """
-    images, labels = torch.from_numpy(train.array[:, 0]), torch.from_numpy(train.labels)
+    images = torch.from_numpy(train.array[:, 0])
+    labels = torch.from_numpy(train.labels)
     num_batches = len(labels) // spec.batch_size
     if num_batches < 1:
         raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
@@ -213,7 +214,8 @@ def _random_parts(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
     parts = []
     for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):
         height, width = (round(side * (MIN_PART + share * (1 - MIN_PART))) for side in image.shape[1:])
-        y, x = round(top * (image.shape[1] - height)), round(left * (image.shape[2] - width))
+        y = round(top * (image.shape[1] - height))
+        x = round(left * (image.shape[2] - width))
         part = image[None, :, y : y + height, x : x + width].to(torch.float32)
         parts.append(functional.interpolate(part, list(size), mode="bilinear", antialias=True))
     values = torch.cat(parts)

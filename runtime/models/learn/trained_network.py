@@ -38,7 +38,8 @@ class ListedLogits(nn.Module):
     def __init__(self, network: nn.Module, *, is_tensor: bool = False) -> None:
         """`is_tensor`: the network returns one tensor.  Then torch.fx can trace this module."""
         super().__init__()
-        self.network, self.is_tensor = network, is_tensor
+        self.network = network
+        self.is_tensor = is_tensor
 
     def forward(self, image: torch.Tensor) -> list[torch.Tensor]:
         """uint8 [N, C, H, W] -> logits [N, num_classes] of each exit"""

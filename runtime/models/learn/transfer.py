@@ -133,7 +133,8 @@ def _without_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
 def _frozen_nodes(traced: fx.GraphModule) -> set[fx.Node]:
     """The operators that compute tensors from the image without any trained parameter."""
     trained = [name for name, parameter in traced.named_parameters() if parameter.requires_grad]
-    known, frozen = set[fx.Node](), set[fx.Node]()
+    known = set[fx.Node]()
+    frozen = set[fx.Node]()
     for node in traced.graph.nodes:
         has_trained = node.op in {"call_module", "get_attr"} and any(f"{name}.".startswith(f"{node.target}.") for name in trained)
         if node.op in {"placeholder", "get_attr"} and not has_trained:

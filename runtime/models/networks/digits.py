@@ -45,7 +45,8 @@ class StagedCnn(nn.Module):
         super().__init__()
         self.exit_ends = tuple(end for end, _ in exits)
         self.stages = nn.ModuleList()
-        channels, widths = 1, []
+        channels = 1
+        widths = []
         for convolutions in stages:
             layers: list[nn.Module] = []
             for out, stride in convolutions:

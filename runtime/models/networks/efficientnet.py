@@ -45,9 +45,11 @@ class Separable(nn.Module):
 
     def __init__(self, inside: int, outside: int, group: Group, stride: int) -> None:
         super().__init__()
-        self.conv_dw, self.bn1 = _depthwise(inside, group.kernel, stride), nn.BatchNorm2d(inside)
+        self.conv_dw = _depthwise(inside, group.kernel, stride)
+        self.bn1 = nn.BatchNorm2d(inside)
         self.act1 = nn.ReLU6()
-        self.conv_pw, self.bn2 = nn.Conv2d(inside, outside, 1, bias=False), nn.BatchNorm2d(outside)
+        self.conv_pw = nn.Conv2d(inside, outside, 1, bias=False)
+        self.bn2 = nn.BatchNorm2d(outside)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, in, H, W] -> float32 [N, out, H/stride, W/stride]"""
@@ -61,10 +63,14 @@ class InvertedResidual(nn.Module):
     def __init__(self, inside: int, outside: int, group: Group, stride: int) -> None:
         super().__init__()
         hidden = inside * group.expansion
-        self.conv_pw, self.bn1 = nn.Conv2d(inside, hidden, 1, bias=False), nn.BatchNorm2d(hidden)
-        self.conv_dw, self.bn2 = _depthwise(hidden, group.kernel, stride), nn.BatchNorm2d(hidden)
-        self.conv_pwl, self.bn3 = nn.Conv2d(hidden, outside, 1, bias=False), nn.BatchNorm2d(outside)
-        self.act1, self.act2 = nn.ReLU6(), nn.ReLU6()
+        self.conv_pw = nn.Conv2d(inside, hidden, 1, bias=False)
+        self.bn1 = nn.BatchNorm2d(hidden)
+        self.conv_dw = _depthwise(hidden, group.kernel, stride)
+        self.bn2 = nn.BatchNorm2d(hidden)
+        self.conv_pwl = nn.Conv2d(hidden, outside, 1, bias=False)
+        self.bn3 = nn.BatchNorm2d(outside)
+        self.act1 = nn.ReLU6()
+        self.act2 = nn.ReLU6()
         self.has_skip = stride == 1 and inside == outside
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -78,8 +84,11 @@ class PhotographNetwork(nn.Module):
 
     def __init__(self, groups: Sequence[Group], num_classes: int) -> None:
         super().__init__()
-        self.conv_stem, self.bn1, self.act1 = nn.Conv2d(3, STEM, 3, 2, 1, bias=False), nn.BatchNorm2d(STEM), nn.ReLU6()
-        inside, blocks = STEM, list[nn.Module]()
+        self.conv_stem = nn.Conv2d(3, STEM, 3, 2, 1, bias=False)
+        self.bn1 = nn.BatchNorm2d(STEM)
+        self.act1 = nn.ReLU6()
+        inside = STEM
+        blocks = list[nn.Module]()
         for group in groups:
             make = InvertedResidual if group.expansion > 1 else Separable
             first = make(inside, group.channels, group, group.stride)
@@ -87,7 +96,9 @@ class PhotographNetwork(nn.Module):
             blocks.append(nn.Sequential(first, *others))
             inside = group.channels
         self.blocks = nn.Sequential(*blocks)
-        self.conv_head, self.bn2, self.act2 = nn.Conv2d(inside, HEAD, 1, bias=False), nn.BatchNorm2d(HEAD), nn.ReLU6()
+        self.conv_head = nn.Conv2d(inside, HEAD, 1, bias=False)
+        self.bn2 = nn.BatchNorm2d(HEAD)
+        self.act2 = nn.ReLU6()
         self.classifier = nn.Linear(HEAD, num_classes)
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:

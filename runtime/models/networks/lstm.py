@@ -29,7 +29,8 @@ class LstmClassifier(nn.Module):
         rest = image.transpose(1, 2).flatten(2)
         states: list[tuple[torch.Tensor, torch.Tensor] | None] = [None] * len(self.layers)
         for length in _chunk_lengths(rest.shape[1], self.chunks):
-            steps, rest = rest[:, :length], rest[:, length:]
+            steps = rest[:, :length]
+            rest = rest[:, length:]
             for index, layer in enumerate(self.layers):
                 steps, states[index] = layer(steps, states[index])
         logits: torch.Tensor = self.classify(steps[:, -1])

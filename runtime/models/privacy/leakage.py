@@ -56,7 +56,8 @@ def measure_privacy(
     """
     if own.ndim != 5 or own.dtype != np.uint8:
         raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
-    own, unseen = own[: spec.max_pictures], unseen[:MAX_UNSEEN]
+    own = own[: spec.max_pictures]
+    unseen = unseen[:MAX_UNSEEN]
     targets, pictures = (averaged(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
     cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=pictures)]
     for cut in range(1, engine.manifest.num_stages + 1):

@@ -183,7 +183,8 @@ class Attacker:
         if np.count_nonzero(~held) < spec.batch_size:
             raise InvalidConfig(f"{np.count_nonzero(~held)} pictures to train on do not fill one batch of {spec.batch_size}")
         self._scales = [_scale(tensor) for tensor in tensors]
-        scaled, targets = self._scaled(tensors), pictures.astype(np.float32, copy=False)
+        scaled = self._scaled(tensors)
+        targets = pictures.astype(np.float32, copy=False)
         seen, others = ([tensor[part] for tensor in scaled] for part in (~held, held))
         linear = LinearInverse(_flat(seen), targets[~held])
         attacks: list[tuple[Method, Guess]] = [("linear", partial(_guess_linearly, linear, ridge)) for ridge in RIDGES]

@@ -13,7 +13,8 @@ Source: Wang, Bovik, Sheikh, Simoncelli, "Image quality assessment: from error v
 IEEE Transactions on Image Processing 13(4), 2004, section III.C.
 """
 SIGMA = 1.5
-K1, K2 = 0.01, 0.03
+K1 = 0.01
+K2 = 0.03
 
 
 def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
@@ -40,9 +41,12 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
     _check_shapes(originals, guesses)
     if originals.ndim != 4 or min(originals.shape[2:]) < WINDOW:
         raise InvalidInput(f"SSIM needs pictures [N, C, H, W] of at least {WINDOW} pixels a side, got {list(originals.shape)}")
-    x, y = originals.astype(np.float64), guesses.astype(np.float64)
-    mean_x, mean_y = _blurred(x), _blurred(y)
-    var_x, var_y = _blurred(x * x) - mean_x**2, _blurred(y * y) - mean_y**2
+    x = originals.astype(np.float64)
+    y = guesses.astype(np.float64)
+    mean_x = _blurred(x)
+    mean_y = _blurred(y)
+    var_x = _blurred(x * x) - mean_x**2
+    var_y = _blurred(y * y) - mean_y**2
     covariance = _blurred(x * y) - mean_x * mean_y
     alike = (2 * mean_x * mean_y + K1**2) * (2 * covariance + K2**2)
     return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
@@ -89,7 +93,8 @@ def distance_correlation(x: np.ndarray, y: np.ndarray) -> float:
     """
     if len(x) != len(y) or len(x) < 2:
         raise ValueError(f"distance correlation needs equally many samples of x and y, at least 2, got {len(x)} and {len(y)}")
-    a, b = _centred_distances(x), _centred_distances(y)
+    a = _centred_distances(x)
+    b = _centred_distances(y)
     variances = np.mean(a * a) * np.mean(b * b)
     if variances <= 0:
         return 0.0

@@ -44,7 +44,8 @@ def quantise_cut_tensors(
             found[name].append((value.min(others), value.max(others), float(value.var(dtype=np.float64))))
     stored = {}
     for name, parts in found.items():
-        lowest, highest = np.min([part[0] for part in parts], axis=0), np.max([part[1] for part in parts], axis=0)
+        lowest = np.min([part[0] for part in parts], axis=0)
+        highest = np.max([part[1] for part in parts], axis=0)
         scales = np.maximum((highest - lowest) / LEVELS, SMALLEST_SCALE)
         error = math.sqrt(float(np.square(scales).mean()) / 12)  # of a uniform distribution
         if error <= LARGEST_ERROR * math.sqrt(np.mean([part[2] for part in parts])):

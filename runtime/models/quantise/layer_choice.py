@@ -77,7 +77,8 @@ def _convolutions_before(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]
 
     They would round their outputs, which is as bad for the nodes as rounded inputs.
     """
-    wanted, found = {node.input[0] for node in nodes}, set[str]()
+    wanted = {node.input[0] for node in nodes}
+    found = set[str]()
     for node in reversed(graph.node):
         if wanted.isdisjoint(node.output):
             continue
@@ -90,7 +91,8 @@ def _convolutions_before(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]
 
 def _with_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
     """The convolutions with these outputs, and the operators that read their results."""
-    chosen, reached = [], set[str]()
+    chosen = []
+    reached = set[str]()
     for node in graph.node:
         if node.output[0] in convolutions or (node.op_type in FOLLOWING and not reached.isdisjoint(node.input)):
             chosen.append(node)
@@ -102,13 +104,15 @@ def _connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
     """Groups of nodes that exchange tensors."""
     groups: list[tuple[set[str], list[onnx.NodeProto]]] = []
     for node in nodes:
-        tensors, members = {*node.input, *node.output}, [node]
+        tensors = {*node.input, *node.output}
+        members = [node]
         apart = []
         for group in groups:
             if group[0].isdisjoint(node.input):
                 apart.append(group)
             else:
-                tensors, members = tensors | group[0], group[1] + members
+                tensors = tensors | group[0]
+                members = group[1] + members
         groups = [*apart, (tensors, members)]
     return [members for _, members in groups]
 

@@ -97,7 +97,8 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
         tensor.name: tuple(tensor.dims) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT
     }
     readers = readers_of(graph)
-    heads, outputs = last_layers(graph), {value.name for value in graph.output}
+    heads = last_layers(graph)
+    outputs = {value.name for value in graph.output}
     found = []
     for index, node in enumerate(graph.node):
         if node.op_type not in {"MatMul", "Gemm"} or index in heads or node.input[0] in weights or len(weights.get(node.input[1], ())) != 2:
@@ -107,12 +108,15 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
         shape = weights[node.input[1]]
         width = shape[0 if is_transposed else 1]
         nodes: tuple[int, ...] = (index,)
-        bias, result = "".join(node.input[2:]), node.output[0]
+        bias = "".join(node.input[2:])
+        result = node.output[0]
         if not bias and len(readers[result]) == 1 and result not in outputs:
             after = graph.node[readers[result][0]]
             others = [name for name in after.input if name != result]
             if after.op_type == "Add" and others and weights.get(others[0]) == (width,):
-                bias, result, nodes = others[0], after.output[0], (index, readers[result][0])
+                nodes = (index, readers[result][0])
+                bias = others[0]
+                result = after.output[0]
         plain = not settings.get("transA") and settings.get("alpha", 1.0) == settings.get("beta", 1.0) == 1.0
         if plain and math.prod(shape) >= MIN_WEIGHTS and (not bias or weights.get(bias) == (width,)):
             found.append(
@@ -139,7 +143,8 @@ def last_layers(graph: onnx.GraphProto) -> set[int]:
 
 
 def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]) -> dict[str, Channels]:
-    rng, num_rows = np.random.default_rng(0), math.ceil(NUM_ROWS / len(examples))
+    rng = np.random.default_rng(0)
+    num_rows = math.ceil(NUM_ROWS / len(examples))
     parts: dict[str, list[Channels]] = defaultdict(list)
     for values in observe(model, names, examples):
         for name, value in values.items():
@@ -189,7 +194,8 @@ def _factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float
 
 def _range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
     """Scale and zero point of x / f."""
-    lowest, highest = min(0.0, float((channels.lowest / factors).min())), max(0.0, float((channels.highest / factors).max()))
+    lowest = min(0.0, float((channels.lowest / factors).min()))
+    highest = max(0.0, float((channels.highest / factors).max()))
     scale = float(np.float32((highest - lowest) / LEVELS)) or 1.0
     return scale, round(-lowest / scale)
 
@@ -198,13 +204,15 @@ def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, fa
     """The scale of x, and the nodes that quantise it.  Their constants are added to the graph."""
     scale, zero = _range(channels, factors)
     constants = {"scale": np.float32(scale), "zero": np.uint8(zero)}
-    divided, nodes = source, []
+    divided = source
+    nodes = []
     if not np.all(factors == 1):
         constants["gain"] = (1 / factors).astype(np.float32)
         divided = f"{source}_divided"
         nodes.append(helper.make_node("Mul", [source, f"{source}_gain"], [divided], name=divided))
     graph.initializer.extend(numpy_helper.from_array(np.asarray(value), f"{source}_{name}") for name, value in constants.items())
-    stored, restored = f"{source}_integers", f"{source}_restored"
+    stored = f"{source}_integers"
+    restored = f"{source}_restored"
     parameters = [f"{source}_scale", f"{source}_zero"]
     nodes.append(helper.make_node("QuantizeLinear", [divided, *parameters], [stored], name=stored))
     nodes.append(helper.make_node("DequantizeLinear", [stored, *parameters], [restored], name=restored))

@@ -35,7 +35,8 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
     Raises InvalidModel for a network without further convolutions, matrix products and embeddings.
     """
     quantised = deepcopy(model)
-    num_tables, num_products = _quantise_tables(quantised.graph), quantise_products(quantised, examples)
+    num_tables = _quantise_tables(quantised.graph)
+    num_products = quantise_products(quantised, examples)
     convolutions = [index for index, node in enumerate(quantised.graph.node) if node.op_type == "Conv"]
     if not num_tables + num_products and len(convolutions) < 2:
         raise InvalidModel(
@@ -51,7 +52,8 @@ def _quantise_tables(graph: onnx.GraphProto) -> int:
     """Store the tables of embeddings as int8 with a scale for each column, and return their number."""
     tables = {tensor.name: tensor for tensor in graph.initializer if tensor.data_type == onnx.TensorProto.FLOAT and len(tensor.dims) == 2}
     readers = readers_of(graph)
-    found, nodes = set[str](), []
+    found = set[str]()
+    nodes = []
     for node in graph.node:
         nodes.append(node)
         table = tables.get(node.input[0]) if node.op_type == "Gather" else None
@@ -68,7 +70,8 @@ def _quantise_tables(graph: onnx.GraphProto) -> int:
             constants = {"integers": np.round(values / scales).astype(np.int8), "scale": scales, "zero": np.zeros(len(scales), np.int8)}
             graph.initializer.extend(numpy_helper.from_array(value, f"{name}_{key}") for key, value in constants.items())
         result = node.output[0]
-        node.input[0], node.output[0] = f"{name}_integers", f"{result}_integers"
+        node.input[0] = f"{name}_integers"
+        node.output[0] = f"{result}_integers"
         nodes.append(
             helper.make_node("DequantizeLinear", [node.output[0], f"{name}_scale", f"{name}_zero"], [result], name=result, axis=-1)
         )
@@ -114,7 +117,8 @@ def _quantise_convolutions(corrected: onnx.ModelProto, model: onnx.ModelProto, e
 
 def _keep_exact(graph: onnx.GraphProto, chosen: Sequence[onnx.NodeProto]) -> None:
     """Let operators that stay in float read exact tensors.  The quantiser gives all readers of a tensor the rounded one."""
-    names, results = {node.name for node in chosen}, {name for node in chosen for name in node.output}
+    names = {node.name for node in chosen}
+    results = {name for node in chosen for name in node.output}
     exact = {node.output[0]: node.input[0] for node in graph.node if node.op_type == "QuantizeLinear" and node.input[0] not in results}
     restored = {
         node.output[0]: exact[node.input[0]] for node in graph.node if node.op_type == "DequantizeLinear" and node.input[0] in exact
@@ -148,7 +152,8 @@ def _describe(value: np.ndarray) -> Activation:
 
 
 def _merge(parts: Sequence[Activation]) -> Activation:
-    lowest, highest = min(part.lowest for part in parts), max(part.highest for part in parts)
+    lowest = min(part.lowest for part in parts)
+    highest = max(part.highest for part in parts)
     means, squares = (np.mean([getattr(part, name) for part in parts], axis=0) for name in ("means", "squares"))
     return Activation(lowest, highest, means, squares)
 

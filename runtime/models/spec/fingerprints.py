@@ -66,7 +66,8 @@ def hash_factory(target: str) -> str | None:
 
 def follow_imports(names: Iterable[str], find: Callable[[str], ModuleCode | None]) -> dict[str, ModuleCode]:
     """The named modules and all direct and indirect imports.  `find` returns None for modules that do not count."""
-    found, waiting = dict[str, ModuleCode](), list(names)
+    found = dict[str, ModuleCode]()
+    waiting = list(names)
     while waiting:
         name = waiting.pop()
         if name not in found and (source := find(name)) is not None:
@@ -114,7 +115,8 @@ def _flatten(tree: ast.AST) -> str:
 
     Empty fields are left out, because they differ between versions of Python.  For example, 3.12 added `type_params`.
     """
-    parts, waiting = list[str](), list[object]([tree])
+    parts = list[str]()
+    waiting = list[object]([tree])
     while waiting:
         item = waiting.pop()
         if isinstance(item, ast.AST):
@@ -131,7 +133,8 @@ def _flatten(tree: ast.AST) -> str:
 
 def _imported_names(tree: ast.AST, package: str) -> tuple[str, ...]:
     """Full names of imported modules, and of the names imported from them, which may also be modules."""
-    names, parents = set[str](), package.split(".")
+    names = set[str]()
+    parents = package.split(".")
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             names.update(alias.name for alias in node.names)
@@ -146,7 +149,8 @@ def _find_below(root: Path, own_package: str, name: str) -> ModuleCode | None:
     """Find a module below the folder `root`.  Its imports include its package, whose `__init__` Python runs first."""
     if name.partition(".")[0] == "drlctl" != own_package:  # it counts as installed, also if `root` is a clone
         return None
-    place, parent = root.joinpath(*name.split(".")), name.rpartition(".")[0]
+    place = root.joinpath(*name.split("."))
+    parent = name.rpartition(".")[0]
     for path, package in ((place / "__init__.py", name), (place.with_suffix(".py"), parent)):
         if name and path.is_file():
             source = read_source(path.read_bytes(), package)

@@ -51,7 +51,8 @@ class Source(NamedTuple):
 
 def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
     """Each setting from the first source that has it, and the name of each setting -> its origin."""
-    values, origins = {}, {}
+    values = {}
+    origins = {}
     for origin, settings in reversed(sources):
         for name, value in msgspec.structs.asdict(settings).items():
             if value is not None:

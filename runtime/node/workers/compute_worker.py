@@ -61,8 +61,10 @@ class ComputeWorker(JobThread[Job, Done]):
         self._engines = engines
         if any(engine.manifest.pictures for engine in engines.values()):
             load_formats()
-        self._runs, self._codecs = SmoothedDurations(), ShortestDurations()
-        self._busy_s, self._began_at_s = 0.0, 0.0
+        self._runs = SmoothedDurations()
+        self._codecs = ShortestDurations()
+        self._busy_s = 0.0
+        self._began_at_s = 0.0
 
     def is_quick(self, job: Job) -> bool:
         """Whether the job should run on the caller's thread: by the duration of earlier runs.
@@ -88,7 +90,8 @@ class ComputeWorker(JobThread[Job, Done]):
                 case RunMeasure():
                     return self._measure(job)
         finally:
-            self._busy_s, self._began_at_s = self.busy_s(), 0.0
+            self._busy_s = self.busy_s()
+            self._began_at_s = 0.0
 
     def busy_s(self) -> float:
         """Total duration of all jobs so far, the running one included. Safe to call from any thread."""
@@ -172,7 +175,8 @@ class ComputeWorker(JobThread[Job, Done]):
         """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
         if job.start or len(tensors) != 1 or tensors[0].ndim != 1:
             return tensors, NOT_DECODED
-        manifest, (file,) = self._engines[job.model].manifest, tensors
+        manifest = self._engines[job.model].manifest
+        (file,) = tensors
         if manifest.pictures is None or not manifest.is_file((spec_of(file),)):
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
@@ -198,7 +202,8 @@ class ComputeWorker(JobThread[Job, Done]):
         engine = self._engines[job.model]
         try:
             inputs = random_inputs(engine.manifest.variants[job.variant], job.start, np.random.default_rng(0))
-            began_s, warm_ups = time.perf_counter(), 0
+            began_s = time.perf_counter()
+            warm_ups = 0
             while len(host_s) < job.repeats:
                 if self.stopping.is_set():
                     raise SystemFailure("the node is stopping")

@@ -39,7 +39,8 @@ class Inspector(JobThread[Inspect, Inspected]):
     def inspect(self, job: Inspect) -> Inspected:
         """Inspect on the caller's thread. On emulated tiers this takes the tier's time."""
         started_at_s = time.perf_counter()
-        inspection, error = Inspection(), ""
+        inspection = Inspection()
+        error = ""
         try:
             inspection = inspect_input(job)
             if job.slowdown > 1:

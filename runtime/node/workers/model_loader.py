@@ -26,7 +26,8 @@ class ModelLoader:
     """Performs instructions about model files. The first job of each thread starts it; `close` stops both."""
 
     def __init__(self, engines: Mapping[str, Engine], store: ArtifactStore, wake: Callable[[], None]) -> None:
-        self._engines, self._store = engines, store
+        self._engines = engines
+        self._store = store
         self.done: deque[Done] = deque()
         self._files: JobThread[Job, Done] = JobThread("files", self._perform, wake, self.done)
         self._sessions: JobThread[Job, Done] = JobThread("sessions", self._perform, wake, self.done)
@@ -60,7 +61,8 @@ class ModelLoader:
         engine = self._engines[segment.model]
         files = files_of(engine.manifest, segment)
         self._store.hold(segment, [file.sha256 for file in files])
-        missing, error = tuple(file for file in files if not self._store.has(file.sha256)), ""
+        missing = tuple(file for file in files if not self._store.has(file.sha256))
+        error = ""
         try:
             if not missing:
                 engine.load(segment.variant, segment.start, segment.stop, segment.exit)

@@ -45,7 +45,9 @@ class ServiceCopier(JobThread[CopyService, Copied]):
 
     def __init__(self, context: Context, provision: Provision, tier: TierConfig, wake: Callable[[], None]) -> None:
         super().__init__("copier", self._copy, wake)
-        self._context, self._provision, self._tier = context, provision, tier
+        self._context = context
+        self._provision = provision
+        self._tier = tier
 
     def _copy(self, job: CopyService) -> CopyEnded:
         try:
@@ -61,7 +63,8 @@ class ServiceCopier(JobThread[CopyService, Copied]):
         return CopyEnded(at_s=0.0)
 
     def _copy_model(self, session: Session, model: str, offer: Offer) -> ModelCopied:
-        store, known = self._provision.store, self._provision.engines.get(model)
+        store = self._provision.store
+        known = self._provision.engines.get(model)
         manifest, file = fetch_manifest(session, model, store)
         if known is not None and known.manifest.version != manifest.version:
             raise InvalidModel(

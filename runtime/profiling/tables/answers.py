@@ -23,7 +23,9 @@ def make_answers(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
     bounds = [0, *ends.tolist(), NUM_INPUTS]
     correct = np.zeros((len(exits), NUM_INPUTS), dtype=bool)
     for row, each, start, stop in zip(correct, exits, bounds[:-1], bounds[1:], strict=True):
-        total, leaving, staying = each.accuracy * NUM_INPUTS, stop - start, NUM_INPUTS - stop
+        total = each.accuracy * NUM_INPUTS
+        leaving = stop - start
+        staying = NUM_INPUTS - stop
         leaving_right = leaving * (each.accuracy if each.leaving_accuracy is None else each.leaving_accuracy)
         others_accuracy = (total - leaving_right) / max(1, NUM_INPUTS - leaving)
         staying_right = staying * (others_accuracy if each.staying_accuracy is None else each.staying_accuracy)

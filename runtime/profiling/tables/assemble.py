@@ -109,9 +109,11 @@ def _exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: Ta
 def _variant(
     name: str, rows: list[BlockMeasurement], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig
 ) -> VariantProfile:
-    num_blocks, own_sizes = exit_ends[-1], sizes | _first_known(rows, "num_bytes")
+    num_blocks = exit_ends[-1]
+    own_sizes = sizes | _first_known(rows, "num_bytes")
     together = {each.tier for each in rows if each.together and each.tier is not None}
-    seconds, joules = _means(rows, "seconds"), _means(rows, "joules")
+    seconds = _means(rows, "seconds")
+    joules = _means(rows, "joules")
     stage_s: dict[str, tuple[float, ...]] = dict.fromkeys(TIERS, ())
     for tier in TIERS:
         known = [block for block in range(1, num_blocks + 1) if (tier, block - 1, block) in seconds]

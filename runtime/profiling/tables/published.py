@@ -56,11 +56,13 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
     last = max(int(row.number("layer")) for row in rows)
     measured = []
     for row in rows:
-        cut, variant = int(row.number("layer")), row.fill("{cpu-freq}-{edge-accelerator}-{server-accelerator}")
+        cut = int(row.number("layer"))
+        variant = row.fill("{cpu-freq}-{edge-accelerator}-{server-accelerator}")
         board = row.number("avg latency edge (ms)") / 1e3, row.number("avg energy edge (J)")
         server = row.number("avg latency cloud (ms)") / 1e3, row.number("avg energy cloud (J)")
         if cut == 0:  # the board only prepares the input, which the profile counts on the server
-            server, board = (board[0] + server[0], board[1] + server[1]), (0.0, 0.0)
+            server = (board[0] + server[0], board[1] + server[1])
+            board = (0.0, 0.0)
         answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
         kind = BlockMeasurement(place=row.place, tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
@@ -88,7 +90,8 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
 
     The time of a block is what it adds to the range from the first block on.
     """
-    folder, rows = Path(config.file).parent, of_model(rows, "{model}", config)
+    folder = Path(config.file).parent
+    rows = of_model(rows, "{model}", config)
     config = replace(config, model=rows[0]["model"], tiers=config.tiers or _PORTEND_TIERS)
     sizes = _portend_bytes(folder / "intermediate_data.txt", config.model)
     exits = _portend_exits(folder / "exit_rates.csv.gz", config)
@@ -103,7 +106,8 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     measured = [input_of(rows[0], sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
     for (tier, block), (place, seconds) in sorted(from_first.items(), key=lambda item: item[0][1]):
-        added_s, before_s[tier] = max(0.0, seconds - before_s[tier]), max(seconds, before_s[tier])
+        added_s = max(0.0, seconds - before_s[tier])
+        before_s[tier] = max(seconds, before_s[tier])
         size = sizes[block] if block < len(sizes) else None
         measured.append(
             BlockMeasurement(place=place, tier=tier, start=block - 1, stop=block, seconds=added_s, num_bytes=size, exit=exits.get(block))
@@ -135,7 +139,9 @@ def _portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
         block = int(to_number(row["exit_partition"].strip("[]").rpartition(",")[2], row.place, "exit_partition"))
         counts[block, row.number("threshold")] = row.number("n_exited"), row.number("n_correct")
     last = max(block for block, _ in counts)
-    exits, gone, gone_right = {}, 0.0, 0.0
+    exits = {}
+    gone = 0.0
+    gone_right = 0.0
     for block in (*sorted(config.exits), last):
         if (block, config.threshold) not in counts or (block, 1.0) not in counts:
             thresholds = ", ".join(f"{threshold:g}" for threshold in sorted({threshold for _, threshold in counts}))
@@ -150,7 +156,8 @@ def _portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
             leaving_accuracy=max(0.0, sure_right - gone_right) / max(sure - gone, 1.0),
             staying_accuracy=(right - sure_right) / max(total - sure, 1.0),
         )
-        gone, gone_right = sure, sure_right
+        gone = sure
+        gone_right = sure_right
     return exits
 
 

@@ -29,7 +29,9 @@ class Distribution:
         peers: Peers,
         downstream: Downstream,
     ) -> None:
-        self._peers, self._manifests, self._model_memory = peers, dict(manifests), model_memory
+        self._peers = peers
+        self._manifests = dict(manifests)
+        self._model_memory = model_memory
         self._downloads = Downloads(peers)
         self._uploads = Uploads(self._manifests, peers, downstream, self._downloads)
         self._everything = tuple(sorted(f"{manifest.model}/{variant}" for manifest in models for variant in manifest.variants))
@@ -49,7 +51,8 @@ class Distribution:
 
     def on_message(self, event: Received, message: DistributionMessage) -> list[Instruction]:
         """Handle queries from below and answers from above; ignore others."""
-        at_s, out = event.at_s, list[Instruction]()
+        at_s = event.at_s
+        out = list[Instruction]()
         match message:
             case ManifestQuery() if event.source == "down":
                 out = self._uploads.on_manifest_query(event.peer, message, at_s)

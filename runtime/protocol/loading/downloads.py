@@ -83,7 +83,8 @@ class Downloads:
 
     def take_ended(self) -> list[tuple[str, Trouble | None]]:
         """The downloads that have ended since the last call: (hash, None if the file is here now)."""
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         return ended
 
     # ------------------------------------------------------------ from above

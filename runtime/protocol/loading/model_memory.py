@@ -60,7 +60,9 @@ class ModelMemory:
                 evicted.append(segment)
         if not trial.fits:
             return None
-        self._segments, self._sharing, self.num_bytes = trial._segments, trial._sharing, trial.num_bytes
+        self._segments = trial._segments
+        self._sharing = trial._sharing
+        self.num_bytes = trial.num_bytes
         return evicted
 
     def add_if_free(self, segment: Segment) -> bool:
@@ -99,7 +101,9 @@ class ModelMemory:
 
     def _copy(self) -> ModelMemory:
         twin = ModelMemory(self._manifests.values(), self.max_bytes)
-        twin._segments, twin._sharing, twin.num_bytes = dict(self._segments), Counter(self._sharing), self.num_bytes
+        twin._segments = dict(self._segments)
+        twin._sharing = Counter(self._sharing)
+        twin.num_bytes = self.num_bytes
         return twin
 
     def _graph_bytes(self, segment: Segment) -> int:

@@ -47,7 +47,8 @@ class Loading:
     """Segments in memory, segments being loaded, and the queue of requests and measurements that wait for them."""
 
     def __init__(self, model_memory: ModelMemory, downloads: Downloads) -> None:
-        self._model_memory, self._downloads = model_memory, downloads
+        self._model_memory = model_memory
+        self._downloads = downloads
         self._from_the_start = frozenset(model_memory)
         self._line: list[_InLine] = []
         self._pending: dict[Segment, _Pending] = {}
@@ -70,7 +71,8 @@ class Loading:
         """Append to the queue; `step` continues. Returns a Trouble if it is full, or if the segments are larger than the memory."""
         if self.num_waiting >= max_waiting:
             return Trouble(reason="overload", message=f"{self.num_waiting} requests and measurements wait for models already")
-        needed, most = self._model_memory.needed_bytes(segments), self._model_memory.max_bytes
+        needed = self._model_memory.needed_bytes(segments)
+        most = self._model_memory.max_bytes
         if most is not None and needed > most:
             return Trouble(reason="overload", message=f"the model files need {needed} bytes, model_memory_bytes is {most}")
         self._line.append(_InLine(token, segments))

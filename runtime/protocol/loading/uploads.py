@@ -24,7 +24,10 @@ class Uploads:
     """Answers queries from nodes below. `manifests`: model -> its manifest file."""
 
     def __init__(self, manifests: Mapping[str, StoredFile], peers: Peers, downstream: Downstream, downloads: Downloads) -> None:
-        self._manifests, self._peers, self._down, self._downloads = manifests, peers, downstream, downloads
+        self._manifests = manifests
+        self._peers = peers
+        self._down = downstream
+        self._downloads = downloads
         self._asking_models: dict[str, set[bytes]] = {}
         self._asking_files: dict[str, dict[bytes, ReadPart]] = {}
         self.counters: Counter[str] = Counter()
@@ -57,7 +60,8 @@ class Uploads:
 
     def lost(self, at_s: float) -> list[Instruction]:
         """The node above is unreachable: refuse the queries that wait for it."""
-        asked, self._asking_models = self._asking_models, {}
+        asked = self._asking_models
+        self._asking_models = {}
         trouble = Trouble(reason="peer_lost", message="lost the node above")
         return [self._refuse(peer, model, trouble, at_s) for model, peers in asked.items() for peer in peers]
 
@@ -69,7 +73,8 @@ class Uploads:
 
     def on_part_read(self, event: PartRead) -> list[Instruction]:
         """Send the part that was read. A missing file is fetched once; files too large for distribution are refused."""
-        part, at_s = event.part, event.at_s
+        part = event.part
+        at_s = event.at_s
         if event.num_bytes > MAX_FILE_BYTES:
             trouble = Trouble(reason="storage", message=f"the file has {event.num_bytes} bytes, at most {MAX_FILE_BYTES} are distributed")
             return [self._refuse(part.peer, part.sha256, trouble, at_s)]

@@ -16,7 +16,8 @@ from drlctl.runtime.messages import NodeTelemetry, Tier
 
 MAX_FAILURES = 3
 """Failed requests in a row after which a tier is avoided."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 2.0
 
 
 @dataclass(slots=True)
@@ -36,7 +37,9 @@ class Breaker:
         self.num_failed += 1
         if is_lost or self.num_failed >= MAX_FAILURES:
             self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
-            self.is_lost, self.opened_at_s, self.retry_at_s = is_lost, at_s, at_s + self.pause_s
+            self.is_lost = is_lost
+            self.opened_at_s = at_s
+            self.retry_at_s = at_s + self.pause_s
 
     def allows(self, at_s: float) -> bool:
         """Whether a request may use the tier. While the breaker is open, this is true once after each pause."""

@@ -98,7 +98,8 @@ class Connection:
         if self.link is not None:  # the report has skipped the emulated delay
             round_trip_s += 2 * (self.link.control_arrives_at_s(at_s) - at_s)
         self.estimator.on_pong(round_trip_s)
-        self._heard_at_s, self._lost_at_s = at_s, at_s + self._timeout_s + round_trip_s
+        self._heard_at_s = at_s
+        self._lost_at_s = at_s + self._timeout_s + round_trip_s
 
     def restart_link(self, client: KnownClient, seed: int) -> None:
         """Start a client's episode: its payloads follow another rate trace, and the rate is measured again."""
@@ -231,13 +232,15 @@ class Connection:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
             if self._pong_at_s > 0:  # after a silence, whose pings are answered late
                 self._pinged.clear()
-        self._heard_at_s, self._lost_at_s = at_s, at_s + self._timeout_s + 4 * self.estimator.deviation_s
+        self._heard_at_s = at_s
+        self._lost_at_s = at_s + self._timeout_s + 4 * self.estimator.deviation_s
 
     def changed(self, event: ConnectionChanged) -> None:
         """A new connection is pinged at once. The node is lost with its connection, and not silent while a large message arrives."""
         match event.change:
             case "opened":
-                self._next_ping_at_s, self._leaving = event.at_s, "no"
+                self._next_ping_at_s = event.at_s
+                self._leaving = "no"
             case "closed":
                 self.lost("its connection closed")
             case "moving" if self._heard_at_s is not None:
@@ -248,11 +251,13 @@ class Connection:
         if self._heard_at_s is not None:
             self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
             self._has_loss = True
-        self._heard_at_s, self._lost_at_s = None, math.inf
+        self._heard_at_s = None
+        self._lost_at_s = math.inf
 
     def take_loss(self) -> bool:
         """Whether the node was lost since the last call."""
-        has_loss, self._has_loss = self._has_loss, False
+        has_loss = self._has_loss
+        self._has_loss = False
         return has_loss
 
     def on_leaving(self) -> None:
@@ -270,7 +275,8 @@ class Connection:
 
     def take_notes(self) -> list[Note]:
         """Notes about the node since the last call."""
-        notes, self._notes = self._notes, []
+        notes = self._notes
+        self._notes = []
         return notes
 
     @property
@@ -289,8 +295,11 @@ class Connection:
         return True
 
     def _store(self, pong: Pong, at_s: float) -> None:
-        self._nodes, self._links, self._pong_at_s = pong.nodes, pong.links, at_s
-        self.others_load, self._acknowledged = pong.others_load, None
+        self._nodes = pong.nodes
+        self._links = pong.links
+        self._pong_at_s = at_s
+        self.others_load = pong.others_load
+        self._acknowledged = None
 
     def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
         """The node received the payload. `queue` as in Ack."""

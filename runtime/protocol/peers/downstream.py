@@ -76,7 +76,8 @@ class Downstream:
         node = self._nodes[peer]
         if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT_S:
             node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)
-            node.counted_at_s, node.counted_s = at_s, self._offered_s
+            node.counted_at_s = at_s
+            node.counted_s = self._offered_s
         return node.others_load
 
     def leave(self, at_s: float) -> list[Send]:

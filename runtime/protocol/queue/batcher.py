@@ -36,7 +36,8 @@ def gather(fair: FairQueue, lead: str, config: BatchingConfig, batch_s: BatchSec
     batch = Batch(tenants=(lead,), key=first.key, expected_s=first.expected_s)
     if first.key is None or batch_s is None:
         return batch
-    due_at_s, joined = first.due_at_s, batch.tenants
+    due_at_s = first.due_at_s
+    joined = batch.tenants
     while len(joined) < config.max_batch:
         tenant = _next(fair, first.key, joined)
         if tenant is None:

@@ -28,7 +28,8 @@ class PayloadSizes:
             return file_bytes + HEADER_BYTES
         key = (decision.model, decision.variant, cut, decision.codec)
         if key not in self._known:
-            specs, codec = self._models.of(decision).variants[decision.variant].cuts[cut], find_codec(decision.codec)
+            specs = self._models.of(decision).variants[decision.variant].cuts[cut]
+            codec = find_codec(decision.codec)
             self._known[key] = sum(codec.bytes_estimate(spec) for spec in specs) + HEADER_BYTES
         return round(self._known[key])
 

@@ -87,7 +87,8 @@ class FairQueue:
     """The lanes of all tenants, and virtual time. The owner decides about expiry and batches."""
 
     def __init__(self, lanes: dict[str, Lane], credit_s: float = 0.0) -> None:
-        self.lanes, self._credit_s = lanes, credit_s
+        self.lanes = lanes
+        self._credit_s = credit_s
         self.num_waiting = 0
         self.virtual_s = 0.0
         """Virtual time, in seconds of service per unit of weight. Only `clear` decreases it."""
@@ -139,7 +140,8 @@ class FairQueue:
         for lane in self.lanes.values():
             lane.jobs.clear()
             lane.waiting_s = lane.tag_s = 0.0
-        self.num_waiting, self.virtual_s = 0, 0.0
+        self.num_waiting = 0
+        self.virtual_s = 0.0
 
     @property
     def waiting_s(self) -> float:
@@ -164,7 +166,8 @@ class FairQueue:
 
 def _before_s(lane: Lane, start_s: float) -> float:
     """Expected seconds of a lane's jobs with start tags up to `start_s`."""
-    seconds, tag_s = 0.0, lane.tag_s
+    seconds = 0.0
+    tag_s = lane.tag_s
     for item in lane.jobs:
         if tag_s > start_s:
             break

@@ -28,8 +28,12 @@ class Measurements:
     def __init__(
         self, models: HostedModels, scheduler: Scheduler, downstream: Downstream, identity: Identity, loading: Loading | None = None
     ) -> None:
-        self._models, self._scheduler, self._down = models, scheduler, downstream
-        self._slowdown, self._max_waiting, self._loading = identity.slowdown, identity.max_waiting, loading
+        self._models = models
+        self._scheduler = scheduler
+        self._down = downstream
+        self._slowdown = identity.slowdown
+        self._max_waiting = identity.max_waiting
+        self._loading = loading
         self._asked_by: dict[int, bytes] = {}
         self._queued: dict[int, RunMeasure] = {}
         self._measured: dict[int, list[MeasuredRun]] = {}
@@ -74,7 +78,8 @@ class Measurements:
 
     def done(self, event: MeasuredRun) -> list[Instruction]:
         """Send the result to the client, or queue the rest of the measurement behind the requests that wait."""
-        job, parts = self._queued.get(event.request_id), [*self._measured.pop(event.request_id, ()), event]
+        job = self._queued.get(event.request_id)
+        parts = [*self._measured.pop(event.request_id, ()), event]
         if job is not None and not event.error and len(event.host_s) < job.repeats:
             self._measured[job.request_id] = parts
             return self.go_on(msgspec.structs.replace(job, repeats=job.repeats - len(event.host_s)), None, event.at_s)

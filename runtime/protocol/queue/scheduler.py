@@ -24,7 +24,9 @@ class Scheduler:
     """Turns decisions into jobs, and selects the job that starts next."""
 
     def __init__(self, identity: Identity, models: HostedModels, peers: Peers) -> None:
-        self._identity, self._models, self._peers = identity, models, peers
+        self._identity = identity
+        self._models = models
+        self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace)
         self.running_segments: tuple[Segment, ...] = ()
@@ -39,7 +41,8 @@ class Scheduler:
 
     def offer(self, task: Task, decision: Decision, at_s: float) -> Refusal | None:
         """Queue this node's stages of a request. Returns None if they are accepted."""
-        manifest, tier = self._models.of(decision), self._identity.tier
+        manifest = self._models.of(decision)
+        tier = self._identity.tier
         lane = self._identity.tenancy.lane(task.tenant)
         start, stop = manifest.stage_range(decision, tier)
         run = Run(
@@ -93,7 +96,8 @@ class Scheduler:
             if not jobs:
                 return None, dropped
             if isinstance(jobs[0], RunMeasure):
-                self.running_segments, self.running_measurement = (segment_of(jobs[0]),), jobs[0].request_id
+                self.running_segments = (segment_of(jobs[0]),)
+                self.running_measurement = jobs[0].request_id
                 return jobs[0], dropped
             rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
             if rows:
@@ -107,7 +111,8 @@ class Scheduler:
             started_at_s, expected_s = self._queue.running
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished()
-        self.running_segments, self.running_measurement = (), None
+        self.running_segments = ()
+        self.running_measurement = None
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""

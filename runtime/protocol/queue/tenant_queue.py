@@ -40,8 +40,11 @@ class TenantQueue:
     ) -> None:
         if batching.max_batch > 1 and batch_s is None:
             raise InvalidConfig(f"max_batch is {batching.max_batch}: batches need batch_s, their expected duration")
-        self._max_waiting, self._admission = max_waiting, tenancy.admission
-        self._batching, self._batch_s, self._pace = batching, batch_s, pace or Pace()
+        self._max_waiting = max_waiting
+        self._admission = tenancy.admission
+        self._batching = batching
+        self._batch_s = batch_s
+        self._pace = pace or Pace()
         bounds = tenancy.bounds(max_waiting)
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._first = tenancy.tenants[0].name

@@ -26,7 +26,8 @@ class Feedback:
 
     def take(self, at_s: float) -> tuple[tuple[Ended, ...], dict[int, Observation]]:
         """The requests of the next report, and their observations by request id."""
-        taken, self._ended = self._ended[:MAX_ENDED], self._ended[MAX_ENDED:]
+        taken = self._ended[:MAX_ENDED]
+        self._ended = self._ended[MAX_ENDED:]
         self.due_at_s = at_s + REPORT_PERIOD_S
         return tuple(ended for ended, _ in taken), {ended.request_id: seen for ended, seen in taken if seen is not None}
 

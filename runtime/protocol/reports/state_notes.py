@@ -46,10 +46,12 @@ class StateNotes:
         return notes
 
     def _check_overload(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
-        was_overloaded, num_refused = self._refused_at_s is not None, counters.get("failed_overload", 0)
+        was_overloaded = self._refused_at_s is not None
+        num_refused = counters.get("failed_overload", 0)
         if num_refused > self._num_refused:
             details: dict[str, str | float] = {"refused": num_refused - self._num_refused}
-            self._num_refused, self._refused_at_s = num_refused, at_s
+            self._num_refused = num_refused
+            self._refused_at_s = at_s
             return [] if was_overloaded else [Note(text="overload: requests are refused", details=details, level="warning")]
         if self._refused_at_s is not None and at_s - self._refused_at_s > CALM_S:
             self._refused_at_s = None
@@ -63,12 +65,14 @@ class StateNotes:
         new = _growth(now, self._failures)
         if not new:
             return []
-        self._failures, self._failures_at_s = now, at_s
+        self._failures = now
+        self._failures_at_s = at_s
         return [Note(text="requests failed", details=new, level="warning")]
 
     def _check_fallback(self, counters: Mapping[str, int]) -> list[Note]:
         now = {name: counters.get(name, 0) for name in ("requests", "fallbacks", *FALLBACK_REASONS)}
-        new, self._decisions = _growth(now, self._decisions), now
+        new = _growth(now, self._decisions)
+        self._decisions = now
         num_fallbacks = new.pop("fallbacks", 0)
         num_requests = new.pop("requests", 0)
         if not self._falls_back and 2 * num_fallbacks > num_requests:

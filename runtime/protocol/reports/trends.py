@@ -23,8 +23,10 @@ LARGEST_REPORT = 20.0
 def next_trends(before: Trends, gap_s: Any, rate_bytes_per_s: Any, edge_backlog_s: Any, neighbours_load: Any) -> Trends:
     """The trends with one more request, which comes `gap_s` after the last.  The first request has no gap: pass its deadline."""
     num = before.num_requests + 1
-    weight, of_gap = 1 / min(num, LONG), 1 / min(max(num - 1, 1), LONG)
-    gap_s, rate = gap_s + LEAST_GAP_S, rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
+    weight = 1 / min(num, LONG)
+    of_gap = 1 / min(max(num - 1, 1), LONG)
+    gap_s = gap_s + LEAST_GAP_S
+    rate = rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
     mean_rate = _geometric(before.uplink_bytes_per_s, rate, weight)
     return Trends(
         num_requests=num,

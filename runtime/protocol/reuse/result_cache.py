@@ -99,7 +99,8 @@ class RequestCache:
 
     def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
-        question, key = stored.question, stored.key
+        question = stored.question
+        key = stored.key
         if self._cache is None or self._models.versions.get(question.model) != question.version or len(stored.tensors) < 2:
             return False
         *answer, exit = stored.tensors

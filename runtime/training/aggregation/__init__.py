@@ -60,7 +60,8 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         if not updates or num_trained == updates[0].delta.size:
             return self.rule(updates)
         average = coordinate_median if self.robust else weighted_mean
-        trained, statistics = values_of(updates, slice(num_trained)), values_of(updates, slice(num_trained, None))
+        trained = values_of(updates, slice(num_trained))
+        statistics = values_of(updates, slice(num_trained, None))
         return np.concatenate([self.rule(trained), average(statistics)])
 
 

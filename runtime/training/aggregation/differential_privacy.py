@@ -72,7 +72,8 @@ def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int)
         return math.inf
     if sampling_fraction == 1.0:
         return order / (2.0 * noise_multiplier**2)
-    log_q, log_p = math.log(sampling_fraction), math.log1p(-sampling_fraction)
+    log_q = math.log(sampling_fraction)
+    log_p = math.log1p(-sampling_fraction)
     terms = [
         math.lgamma(order + 1)
         - math.lgamma(k + 1)

@@ -48,7 +48,8 @@ def credible_examples(claims: Mapping[str, int]) -> dict[str, int]:
     """
     if len(claims) < 2:
         return dict(claims)
-    in_order, credible = sorted(claims.values()), {}
+    in_order = sorted(claims.values())
+    credible = {}
     for name, claim in claims.items():
         others = in_order.copy()
         others.remove(claim)

@@ -41,7 +41,8 @@ class CentralClient(RoleBase):
             return self._on_complete(event.at_s)
         if message.first == self._pending and event.at_s < self._join_at_s:
             return []
-        self._pending, self._join_at_s = message.first, event.at_s + self._job.step_deadline_s
+        self._pending = message.first
+        self._join_at_s = event.at_s + self._job.step_deadline_s
         return [PackExamples(job=self._job.name, first=message.first)]
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
@@ -88,7 +89,8 @@ class CentralClient(RoleBase):
     # ------------------------------------------------------------ details
 
     def _on_complete(self, at_s: float) -> list[Instruction]:
-        self._pending, self._join_at_s = None, at_s + REMIND_S
+        self._pending = None
+        self._join_at_s = at_s + REMIND_S
         if not self._joules:
             return []
         sent = self._ports.up_control(Uploaded(job=self._job.name, client=self._ports.name, joules=self._joules), at_s)

@@ -26,7 +26,9 @@ class ReceivedExamples:
     """Examples by client. `like` has examples of the same job, for checks of shape and dtype."""
 
     def __init__(self, like: Examples, num_classes: int, folder: Path | None) -> None:
-        self._like, self._num_classes, self._folder = like, num_classes, folder
+        self._like = like
+        self._num_classes = num_classes
+        self._folder = folder
         self._segments: dict[str, list[Examples]] = {}
         self._totals: dict[str, int] = {}
         if folder is not None and folder.is_dir():
@@ -69,7 +71,9 @@ class ReceivedExamples:
         )
 
     def _check(self, segment: Examples, first: int, total: int) -> None:
-        images, labels, like = segment.images, segment.labels, self._like.images
+        images = segment.images
+        labels = segment.labels
+        like = self._like.images
         if images.dtype != like.dtype or images.shape[1:] != like.shape[1:] or labels.dtype != np.int64:
             raise InvalidTensor(
                 f"expected examples {like.dtype}{list(like.shape[1:])} with int64 labels, "
@@ -95,7 +99,8 @@ class ReceivedExamples:
         while (file := path / f"{self.held(client).num}{SUFFIX}").is_file():
             try:
                 tensors = load(file.read_bytes())
-                segment, total = Examples(images=tensors["images"], labels=tensors["labels"]), int(tensors["total"])
+                segment = Examples(images=tensors["images"], labels=tensors["labels"])
+                total = int(tensors["total"])
                 self._check(segment, self.held(client).num, total)
             except (SafetensorError, KeyError, TypeError, InvalidTensor, msgspec.ValidationError):
                 return

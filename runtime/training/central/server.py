@@ -47,7 +47,8 @@ class CentralServer(RoleBase):
         self._weights: np.ndarray = prepared.weights
         self._held = dict(prepared.held)
         self._peers: dict[str, bytes] = {}
-        self._tau, self._attempt = job.tau.tau, prepared.attempt
+        self._tau = job.tau.tau
+        self._attempt = prepared.attempt
         self._progress = ServerProgress(job, prepared.records, at_s)
         self._since = _Since(at_s=at_s)
         self._running: tuple[str, ...] = ()

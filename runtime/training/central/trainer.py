@@ -39,7 +39,8 @@ class ExampleSource:
 
     def pack(self, task: PackExamples) -> PackedExamples:
         """As many examples as fit into one message, at least one. Raises InvalidInput if `task.first` is out of range."""
-        images, labels = self._examples.array, self._examples.labels
+        images = self._examples.array
+        labels = self._examples.labels
         if not 0 <= task.first < len(labels):
             raise InvalidInput(f"examples are numbered 0..{len(labels) - 1}, got {task.first}")
         stop = task.first + max(1, CHUNK_BYTES // max(1, images[0].nbytes))
@@ -66,7 +67,8 @@ class CentralTrainer:
 
     def store(self, task: StoreExamples) -> StoredExamples:
         """Store a chunk of examples. If it is malformed or the disk is full, the result has an error."""
-        error, new_bytes = "", 0
+        error = ""
+        new_bytes = 0
         try:
             tensors = unpack(task.payload).tensors
             if len(tensors) != 2:
@@ -112,7 +114,8 @@ class CentralTrainer:
             if self._steps is not None:
                 self._saved_steps = self._steps.save()
             spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
-            self._steps, self._clients = LocalTrainer(self.network, self._received.joined(clients), spec), clients
+            self._steps = LocalTrainer(self.network, self._received.joined(clients), spec)
+            self._clients = clients
             if self._saved_steps:
                 self._steps.load(self._saved_steps)
         return self._steps

@@ -78,7 +78,8 @@ def _tensors(network: nn.Module) -> list[torch.Tensor]:
 
 
 def _buffers(network: nn.Module) -> Iterator[torch.Tensor]:
-    saved, frozen = network.state_dict(keep_vars=True), set[nn.Module]()
+    saved = network.state_dict(keep_vars=True)
+    frozen = set[nn.Module]()
     for prefix, module in network.named_modules():
         parameters = list(module.parameters())
         if module in frozen or (parameters and not any(parameter.requires_grad for parameter in parameters)):

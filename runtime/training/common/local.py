@@ -34,7 +34,9 @@ from drlctl.runtime.training.data.job import load_job_data
 # ----------------------------------------------------------------
 # Checkpoints of local training, from which a restarted client continues exactly.
 
-_STEPS, _WEIGHTS, _VELOCITY = "num_steps", "weights.", "velocity."
+_STEPS = "num_steps"
+_WEIGHTS = "weights."
+_VELOCITY = "velocity."
 _BUFFER = "momentum_buffer"
 
 
@@ -118,8 +120,11 @@ class LocalTrainer:
     def __init__(self, network: nn.Module, examples: Examples, spec: LocalSpec, teacher: Teacher | None = None) -> None:
         if not len(examples.labels):
             raise InvalidConfig("a client needs at least one example to train, got none; leave it out of the partition")
-        self._network, self._spec, self._teacher = network, spec, teacher
-        self._inputs, self._labels = torch.tensor(examples.array[:, 0]), torch.tensor(examples.labels)
+        self._network = network
+        self._spec = spec
+        self._teacher = teacher
+        self._inputs = torch.tensor(examples.array[:, 0])
+        self._labels = torch.tensor(examples.labels)
         self._optimiser = torch.optim.SGD(flat.trainable(network), lr=spec.learning_rate, momentum=spec.momentum)
         self._num_steps = 0
 
@@ -140,7 +145,8 @@ class LocalTrainer:
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
         anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)]
-        losses, statistics = [], None
+        losses = []
+        statistics = None
         for index in range(num_steps):
             losses.append(self._backward())
             if own is not None and index == 0:
@@ -189,7 +195,8 @@ class LocalTrainer:
 
     def _backward(self) -> float:
         """Loss of the next step's minibatch. Leaves the gradients in the parameters."""
-        spec, step = self._spec, self._num_steps
+        spec = self._spec
+        step = self._num_steps
         index = torch.from_numpy(minibatch(len(self._labels), spec.batch_size, spec.seed, step))
         with step_randomness(spec.seed, step):
             set_training_mode(self._network)
@@ -200,7 +207,8 @@ class LocalTrainer:
 
     def _measure(self, after: Callable[[str], None]) -> _Point:
         """The network's current weights, with loss and gradient on the next minibatch."""
-        weights, loss = flat.to_vector(self._network), self._backward()
+        weights = flat.to_vector(self._network)
+        loss = self._backward()
         own = _Point(weights=weights, loss=loss, gradient=flat.gradient_vector(self._network).copy())
         after(GRADIENT)
         return own

@@ -21,7 +21,8 @@ def make_job_network(job: FitJob) -> nn.Module:
 def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, float]:
     """(accuracy, mean cross entropy) of the last exit."""
     network.eval()
-    right, loss = 0, 0.0
+    right = 0
+    loss = 0.0
     with torch.no_grad():
         for start in range(0, len(examples.labels), EVALUATION_BATCH):
             labels = torch.from_numpy(examples.labels[start : start + EVALUATION_BATCH])

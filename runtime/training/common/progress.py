@@ -91,7 +91,8 @@ class ServerProgress:
         """
         assert self._evaluating is None, "one round is evaluated at a time"
         self._evaluating = record
-        self._failed_in_a_row, self.message = 0, ""
+        self._failed_in_a_row = 0
+        self.message = ""
         self.is_over = finished or self._is_last(record)
         if not then_evaluated:
             self._publish(record)
@@ -121,7 +122,8 @@ class ServerProgress:
 
     def fail(self, reason: str) -> None:
         """End the job with an error."""
-        self.phase, self.message = "failed", reason
+        self.phase = "failed"
+        self.message = reason
 
     def _publish(self, record: RoundRecord) -> None:
         self._evaluating = None
@@ -129,7 +131,8 @@ class ServerProgress:
         self.is_over = self.is_over or self._is_last(record)
 
     def _is_last(self, record: RoundRecord) -> bool:
-        target, accuracy = self._job.target_accuracy, record.accuracy
+        target = self._job.target_accuracy
+        accuracy = record.accuracy
         return record.round >= self._job.rounds or (target is not None and accuracy is not None and accuracy >= target)
 
     # ------------------------------------------------------------ reports

@@ -51,7 +51,8 @@ class DeepGradientCompression(UpdateCompressor):
     ) -> None:
         if not 0 <= momentum < 1 or rounds_per_stage < 1:
             raise ValueError(f"momentum must be in [0, 1) and rounds_per_stage >= 1, got {momentum} and {rounds_per_stage}")
-        self._momentum, self._rounds_per_stage = momentum, rounds_per_stage
+        self._momentum = momentum
+        self._rounds_per_stage = rounds_per_stage
         self._stages = tuple(LargestK(each, values) for each in (*warm_up, density))
         super().__init__(max(self._stages, key=lambda stage: stage.density))  # decodes any stage: a receiver may not know the round
 

@@ -48,7 +48,8 @@ def load_state(data: bytes) -> CompressorState:
     try:
         arrays = load(data)
         num_elements, round_number = (int(count) for count in arrays["counts"])
-        residual, momentum = arrays["residual"], arrays["momentum"]
+        residual = arrays["residual"]
+        momentum = arrays["momentum"]
     except (SafetensorError, KeyError, ValueError, TypeError) as exc:
         raise InvalidCheckpoint(f"not a compressor state ({len(data)} bytes): {exc}") from exc
     for array in (residual, momentum):

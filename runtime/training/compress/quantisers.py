@@ -57,7 +57,8 @@ def unpack(frame: Frame, bits: int, count: int) -> np.ndarray:
     if len(frame) != packed_bytes(count, bits):
         raise MalformedMessage(f"expected {packed_bytes(count, bits)} bytes for {count} levels of {bits} bits, got {len(frame)}")
     stored = np.frombuffer(frame, dtype=np.uint8)
-    per_byte, mask = 8 // bits, np.uint8(2**bits - 1)
+    per_byte = 8 // bits
+    mask = np.uint8(2**bits - 1)
     levels = np.empty((stored.size, per_byte), dtype=np.uint8)
     for index in range(per_byte):
         np.bitwise_and(stored >> np.uint8(bits * index), mask, out=levels[:, index])
@@ -100,7 +101,9 @@ class Qsgd:
     def __init__(self, bits: int, bucket_elements: int = 512) -> None:
         if bits not in (2, 4, 8) or bucket_elements < 1:
             raise ValueError(f"qsgd needs 2, 4 or 8 bits and bucket_elements >= 1, got {bits} and {bucket_elements}")
-        self._bits, self._bucket, self._num_levels = bits, bucket_elements, 2 ** (bits - 1) - 1
+        self._bits = bits
+        self._bucket = bucket_elements
+        self._num_levels = 2 ** (bits - 1) - 1
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """B bits per element and a float32 per bucket. Raises InvalidTensor if a norm exceeds float32."""

@@ -24,7 +24,8 @@ class _Sparsifier:
     def __init__(self, density: float, values: Operator | None = None) -> None:
         if not 0 < density <= 1:
             raise ValueError(f"density must be in (0, 1], got {density}")
-        self.density, self._values = density, values or Uncompressed()
+        self.density = density
+        self._values = values or Uncompressed()
         self.num_frames = 1 + self._values.num_frames
 
     def num_kept(self, num_elements: int) -> int:

@@ -46,7 +46,9 @@ class _Limited(io.RawIOBase):
     """A stream limited to MAX_TOTAL_BYTES, because tarfile reads some headers whole, whatever their size."""
 
     def __init__(self, stream: gzip.GzipFile, path: Path) -> None:
-        self._stream, self._path, self._left = stream, path, MAX_TOTAL_BYTES
+        self._stream = stream
+        self._path = path
+        self._left = MAX_TOTAL_BYTES
 
     def read(self, size: int = -1) -> bytes:
         data = self._stream.read(min(size, self._left + 1) if size >= 0 else self._left + 1)

@@ -42,14 +42,16 @@ class Aggregation:
     """
 
     def __init__(self, job: FitJob, num_parameters: int, role: Role = "root", num_trained: int | None = None) -> None:
-        self._job, self._num_parameters = job, num_parameters
+        self._job = job
+        self._num_parameters = num_parameters
         self._num_trained = num_parameters if num_trained is None else num_trained
         aggregator = find_aggregator(job.aggregator)
         self._aggregator = aggregator if role == "root" else msgspec.structs.replace(aggregator, optimiser=ServerOptimiser())
         self._state: ServerState = self._aggregator.start(num_parameters)
         self._releases: dict[float, int] = {}
         """Share of clients sampled -> number of private sums released with it, including rounds without a record."""
-        stragglers, num_clients = job.stragglers, job.data.num_clients
+        stragglers = job.stragglers
+        num_clients = job.data.num_clients
         is_coded = stragglers is not None and stragglers.rule == "coded"
         self._code = encoding(num_clients, stragglers.tolerated) if stragglers is not None and is_coded else None
         self._air_rng = np.random.default_rng([job.seed, AIR_SEED])

@@ -39,7 +39,8 @@ class BackupClient(FederatedClient):
         return [*([sent.send] if sent is not None else []), *self._copy_next()]
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
-        last, self._steps = self._steps, steps
+        last = self._steps
+        self._steps = steps
         return [*([CancelLocal(round=last.round)] if last is not None and last.copy else []), steps]
 
     def _copy_next(self) -> list[Instruction]:

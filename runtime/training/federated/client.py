@@ -25,15 +25,18 @@ class FederatedClient(RoleBase):
 
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)
-        self._name, self._num_examples = ports.name, prepared.num_examples
+        self._name = ports.name
+        self._num_examples = prepared.num_examples
         self._round: Round | None = None
         self._arrived_at_s = 0.0
-        self._num_rounds, self._last_round = 0, -1
+        self._num_rounds = 0
+        self._last_round = -1
         self._transfer: int | None = None
         self._sent_round = -1
         self._answer: tuple[Contribution, Payload] | None = None
         self._is_lost = False
-        self._sent_bytes, self._sending_s = 0, 0.0
+        self._sent_bytes = 0
+        self._sending_s = 0.0
         self._base_digest = prepared.base_digest
         self.job_view = ClientJobView()
         """Progress of the job, for decisions about requests on this node."""
@@ -54,7 +57,8 @@ class FederatedClient(RoleBase):
             return [*out, *self._send_again(event.at_s)]  # a repeated message of the last round
         if self._round is not None:
             out.append(CancelLocal(round=self._round.round))
-        self._round, self._arrived_at_s = message, event.at_s
+        self._round = message
+        self._arrived_at_s = event.at_s
         self.job_view.begin(message, event.at_s)
         steps = LocalSteps(
             job=self._job.name,
@@ -75,9 +79,12 @@ class FederatedClient(RoleBase):
         if not isinstance(result, LocalDone) or self._round is None or result.round != self._round.round:
             return []
         self._base_digest = result.base_digest
-        number, tau, self._round = self._round.round, self._round.tau, None
+        number = self._round.round
+        tau = self._round.tau
+        self._round = None
         self.job_view.advance(number, tau)
-        self._last_round, self._join_at_s = number, at_s + REJOIN_S
+        self._last_round = number
+        self._join_at_s = at_s + REJOIN_S
         if result.header is None:
             return self._decline(number, result.error, at_s)
         return self._contribute(result, at_s)
@@ -85,8 +92,10 @@ class FederatedClient(RoleBase):
     def tick(self, at_s: float) -> list[Instruction]:
         """Send a Join, or cancel local steps whose update would be late."""
         if at_s >= self._round_ends_at_s and self._round is not None:
-            number, self._round = self._round.round, None
-            self._last_round, self._join_at_s = number, at_s + REJOIN_S
+            number = self._round.round
+            self._round = None
+            self._last_round = number
+            self._join_at_s = at_s + REJOIN_S
             return [CancelLocal(round=number)]
         return self._join(self._num_examples, at_s, base=self._base_digest)
 
@@ -98,7 +107,8 @@ class FederatedClient(RoleBase):
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The update was not sent, so the compressor's state after it is discarded."""
         if transfer_id == self._transfer:
-            self._sent_round, self._is_lost = -1, True
+            self._sent_round = -1
+            self._is_lost = True
         return []
 
     @property
@@ -149,10 +159,13 @@ class FederatedClient(RoleBase):
     def _send(self, message: Contribution, payload: Payload, at_s: float) -> list[Instruction]:
         self._answer = message, payload
         sent = self._ports.up(message, payload, at_s)
-        self._sent_round, self._is_lost = message.header.round if sent is not None else -1, sent is None
+        self._sent_round = message.header.round if sent is not None else -1
+        self._is_lost = sent is None
         if sent is None:
             return []
-        self._transfer, self._sent_bytes, self._sending_s = sent.transfer_id, sent.num_bytes, sent.sending_s
+        self._transfer = sent.transfer_id
+        self._sent_bytes = sent.num_bytes
+        self._sending_s = sent.sending_s
         return [sent.send]
 
     def _send_again(self, at_s: float) -> list[Instruction]:

@@ -38,7 +38,10 @@ class EdgeAggregator(RoleBase):
         self._arrived_at_s = 0.0
         self._base: np.ndarray | None = None
         self._weights: np.ndarray | None = None
-        self._inner, self._failed, self._num_done, self._last_round = 0, 0, 0, -1
+        self._inner = 0
+        self._failed = 0
+        self._num_done = 0
+        self._last_round = -1
         self._collected: Collected | None = None
         self._sums: dict[str, float] = {}
         self._join_at_s = math.inf
@@ -109,10 +112,12 @@ class EdgeAggregator(RoleBase):
         if (reason := self._reason_against(weights)) or weights is None:
             self._outer = None
             return [*out, *self._give_up(message, reason, event.at_s)]
-        self._outer, self._arrived_at_s = message, event.at_s
+        self._outer = message
+        self._arrived_at_s = event.at_s
         self._base = self._weights = weights
         self._inner = self._failed = 0
-        self._sums, self._collected = {}, None
+        self._sums = {}
+        self._collected = None
         self._join_at_s = math.inf
         return [*out, *self._open(event.at_s)]
 
@@ -139,7 +144,8 @@ class EdgeAggregator(RoleBase):
             self._failed += 1
             if self._failed < self._job.max_failed_rounds:
                 return self._open(at_s)
-            outer, self._outer = self._outer, None
+            outer = self._outer
+            self._outer = None
             return self._give_up(outer, f"{self._failed} rounds failed without a quorum of devices", at_s)
         if self._rounds.phase != "closed":
             return []
@@ -156,11 +162,13 @@ class EdgeAggregator(RoleBase):
         return [task]
 
     def _on_aggregated(self, result: Aggregated, at_s: float) -> list[Instruction]:
-        collected, self._collected = self._collected, None
+        collected = self._collected
+        self._collected = None
         if collected is None or self._outer is None:
             return []
         if result.weights is None:
-            outer, self._outer = self._outer, None
+            outer = self._outer
+            self._outer = None
             return self._give_up(outer, result.error, at_s)
         self._count(collected)
         self._weights = result.weights
@@ -193,7 +201,9 @@ class EdgeAggregator(RoleBase):
     def _contribute(self, result: Aggregated, at_s: float) -> list[Instruction]:
         assert result.header is not None
         assert self._outer is not None
-        self._last_round, self._outer, self._join_at_s = self._outer.round, None, at_s + REJOIN_S
+        self._last_round = self._outer.round
+        self._outer = None
+        self._join_at_s = at_s + REJOIN_S
         self._num_done += 1
         metrics = self._sums | {"dwell_s": at_s - self._arrived_at_s}
         message = Contribution(
@@ -209,5 +219,6 @@ class EdgeAggregator(RoleBase):
         return [sent.send] if sent is not None else []
 
     def _give_up(self, outer: Round, reason: str, at_s: float) -> list[Instruction]:
-        self._last_round, self._join_at_s = outer.round, at_s + REJOIN_S
+        self._last_round = outer.round
+        self._join_at_s = at_s + REJOIN_S
         return self._decline(outer.round, reason, at_s)

@@ -11,7 +11,8 @@ class ClientJobView:
     def __init__(self) -> None:
         self._round: Round | None = None
         self._arrived_at_s = self._last_round_s = self._loss_drop = 0.0
-        self._num_steps, self._decided_after = 0, -1
+        self._num_steps = 0
+        self._decided_after = -1
 
     def begin(self, message: Round, at_s: float) -> None:
         """A round's weights have arrived. If it repeats a failed round, the weights are the same, and the last round's figures are kept."""
@@ -19,7 +20,9 @@ class ClientJobView:
         if last is not None and message.num_rounds > last.num_rounds:
             self._last_round_s = max(0.0, at_s - self._arrived_at_s)
             self._loss_drop = last.loss - message.loss if last.loss is not None and message.loss is not None else 0.0
-        self._round, self._arrived_at_s, self._num_steps = message, at_s, 0
+        self._round = message
+        self._arrived_at_s = at_s
+        self._num_steps = 0
 
     def advance(self, round_number: int, num_steps: int) -> None:
         """`num_steps` local steps of the round are done."""

@@ -22,7 +22,8 @@ class RedundantTrainer(ClientTrainer):
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
         client = prepare.client
-        spec, partition = self._job.stragglers, load_job_data(self._job.data).partition
+        spec = self._job.stragglers
+        partition = load_job_data(self._job.data).partition
         assert spec is not None
         num_clients = self._job.data.num_clients
         self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]

@@ -87,7 +87,10 @@ class Rounds:
     """Rounds of one job at a server or edge aggregator."""
 
     def __init__(self, job: FitJob, clients: Sequence[str], num_parameters: int, ports: Ports) -> None:
-        self._job, self._expected, self._num_parameters, self._ports = job, tuple(clients), num_parameters, ports
+        self._job = job
+        self._expected = tuple(clients)
+        self._num_parameters = num_parameters
+        self._ports = ports
         self._members: dict[str, Member] = {}
         self._open: _OpenRound | None = None
         self._attempts = (0, 0)
@@ -129,10 +132,13 @@ class Rounds:
         """
         if join.client not in self._expected or join.num_examples < 1:
             return []
-        name, current = join.client, self._open
+        name = join.client
+        current = self._open
         member = self._members.setdefault(name, Member())
         is_other = member.peer != peer  # another process, which has not received the weights
-        member.peer, member.num_examples, member.base_digest = peer, join.num_examples, join.base
+        member.peer = peer
+        member.num_examples = join.num_examples
+        member.base_digest = join.base
         if (
             current is None
             or at_s >= current.state.config.deadline_at_s
@@ -166,7 +172,8 @@ class Rounds:
 
         The round ends after the job's `round_deadline_s`, or the message's `reply_within_s` if that is earlier.
         """
-        attempt, stragglers = self._count_attempt(message.num_rounds), self._job.stragglers
+        attempt = self._count_attempt(message.num_rounds)
+        stragglers = self._job.stragglers
         # every node has the job's seed, but differential privacy assumes that the sample is secret
         rng = np.random.default_rng([self._job.seed, message.num_rounds, attempt] if self._job.privacy is None else None)
         drawn = sample_uniformly(self.joined, min(self._num_drawn(len(self._expected)), len(self._members)), rng)
@@ -188,7 +195,8 @@ class Rounds:
 
     def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
         """Acknowledge an update and decode it."""
-        name, current = contribution.header.client, self._open
+        name = contribution.header.client
+        current = self._open
         out = self._ports.acknowledge(event)
         if current is None or name not in self._members:
             return out
@@ -199,7 +207,8 @@ class Rounds:
             return out
         current.decoding.add(name)
         member = self._members[name]
-        member.heard_at_s, member.base_digest = event.at_s, self.base_digest  # the client needed the base for its update
+        member.heard_at_s = event.at_s
+        member.base_digest = self.base_digest  # the client needed the base for its update
         return [*out, Decode(contribution=contribution, payload=event.payload)]
 
     def on_decoded(self, decoded: Decoded) -> None:
@@ -263,7 +272,8 @@ class Rounds:
             if name in current.estimates
         ]
         slowest = max(updates, key=lambda update: self._members[update.header.client].heard_at_s).header
-        member, dwell_s = self._members[slowest.client], slowest.metrics.get("dwell_s", 0.0)
+        member = self._members[slowest.client]
+        dwell_s = slowest.metrics.get("dwell_s", 0.0)
         weights = np.array([update.header.num_examples for update in updates], dtype=np.float64)
         losses = np.array([update.header.metrics.get("loss", math.nan) for update in updates])
         sums: dict[str, float] = {}
@@ -290,11 +300,13 @@ class Rounds:
     # ------------------------------------------------------------ details
 
     def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
-        member, config = self._members[name], current.state.config
+        member = self._members[name]
+        config = current.state.config
         within_s = max(0.0, config.deadline_at_s - at_s)
         message = msgspec.structs.replace(current.message, client=name, reply_within_s=within_s, masking=self._masking(name))
         sent = self._ports.down(member.peer, message, self._payload(current, member), at_s)
-        member.sent_at_s, member.heard_at_s = at_s, 0.0
+        member.sent_at_s = at_s
+        member.heard_at_s = 0.0
         current.down_bytes += sent.num_bytes
         return sent.send
 
@@ -337,7 +349,8 @@ def _weigh(update: Update, num_examples: int) -> Update:
 
 def _is_sound(decoded: Decoded) -> bool:
     """Whether a client's estimate of its loss surface is missing or finite."""
-    estimate, gradient = decoded.estimate, decoded.gradient
+    estimate = decoded.estimate
+    gradient = decoded.gradient
     if estimate is None or gradient is None:
         return True
     return all(0.0 <= value < math.inf for value in (estimate.lipschitz, estimate.smoothness)) and bool(np.isfinite(gradient).all())

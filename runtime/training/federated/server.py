@@ -160,7 +160,8 @@ class FederatedServer(RoleBase):
         return [task]
 
     def _on_aggregated(self, result: Aggregated, at_s: float) -> list[Instruction]:
-        collected, self._collected = self._collected, None
+        collected = self._collected
+        self._collected = None
         if collected is None:
             return []
         if result.weights is None:
@@ -180,7 +181,8 @@ class FederatedServer(RoleBase):
         return [evaluate] if self._waits else [*self._next(at_s), evaluate]
 
     def _on_evaluated(self, result: Evaluated, at_s: float) -> list[Instruction]:
-        save, self._unsaved = self._unsaved, None
+        save = self._unsaved
+        self._unsaved = None
         if save is None:
             return []
         self._progress.evaluated(result.accuracy, result.test_loss, result.error)
@@ -195,7 +197,8 @@ class FederatedServer(RoleBase):
         relayed = self._job.architecture not in {"hierarchical", "split"}  # the same frames cross both links
         up = collected.up_bytes if relayed else round(sums.get("uplink_up_bytes", 0.0))
         down = collected.down_bytes if relayed else round(sums.get("uplink_down_bytes", 0.0))
-        surface, by_wan = result.surface, self._job.root == "cloud"
+        surface = result.surface
+        by_wan = self._job.root == "cloud"
         return RoundRecord(
             round=self._progress.num_rounds + 1,
             tau=self._tau.tau,

@@ -38,7 +38,9 @@ class UpdateCodec:
     """
 
     def __init__(self, job: FitJob, num_parameters: int, num_trained: int, seed: int) -> None:
-        self._job, self._num_parameters, self._num_trained = job, num_parameters, num_trained
+        self._job = job
+        self._num_parameters = num_parameters
+        self._num_trained = num_trained
         self._sketch = Sketch(num_trained, job.seed)
         self._compressor = find_compressor(job.compressor, job.rounds)
         self._memory = self._compressor.start(num_trained)
@@ -66,7 +68,8 @@ class UpdateCodec:
 
     def read(self, task: Decode) -> Decoded:
         """Decode a contribution. The result has an error if it is no update of this job."""
-        contribution, header = task.contribution, task.contribution.header
+        contribution = task.contribution
+        header = task.contribution.header
         about = Decoded(job=task.job, client=task.client, round=task.round)
         try:
             if contribution.compressor != self._job.compressor:

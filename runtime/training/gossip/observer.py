@@ -75,7 +75,8 @@ class GossipObserver(RoleBase):
         """Add the record of a measured round."""
         if not isinstance(result, Assessed) or self._assessing is None:
             return []
-        received, self._assessing = self._assessing, None
+        received = self._assessing
+        self._assessing = None
         self._progress.add(self._record(received, result, at_s))
         self._round_states_bytes = self._sent_bytes = 0
         self._next_round = min(self._next_round + self._job.evaluate_every, self._job.rounds)
@@ -125,7 +126,9 @@ class GossipObserver(RoleBase):
         return self._hand_out(name, at_s)
 
     def _hand_out(self, name: str, at_s: float) -> Instruction:
-        weights, number, alone = self._start, 0, self._job.architecture == "local"
+        weights = self._start
+        number = 0
+        alone = self._job.architecture == "local"
         if self._latest and not alone:
             weights = weighted_consensus(list(self._latest.values())).astype(np.float32)
             number = self._progress.num_rounds
@@ -157,7 +160,8 @@ class GossipObserver(RoleBase):
         else:
             received.unreadable.discard(state.client)  # a restarted peer has reached this round again
             self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
-            received.states[state.client], received.vectors[state.client] = state, vector
+            received.states[state.client] = state
+            received.vectors[state.client] = vector
         return [*ack, *self._assess(event.at_s)]
 
     def _assess(self, at_s: float) -> list[Instruction]:

@@ -34,13 +34,18 @@ class GossipPeer(RoleBase):
         super().__init__(job, ports)
         self._peers = peers
         self._index = peers.index(ports.name)
-        self._num_parameters, self._num_examples = prepared.num_parameters, prepared.num_examples
+        self._num_parameters = prepared.num_parameters
+        self._num_examples = prepared.num_examples
         self._own = prepared.weights
         self._rng = np.random.default_rng([job.seed, self._index])
         self._state: GossipState | None = None
         self._waiting: list[GossipState] = []
-        self._tau, self._round = 0, 0
-        self._sent_bytes, self._received_bytes, self._sending_s, self._dropped = 0, 0, 0.0, 0
+        self._tau = 0
+        self._round = 0
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._sending_s = 0.0
+        self._dropped = 0
         self._compute_s = 0.0
         """Since the last report to the observer, like the four above."""
         self._reports: set[int] = set()
@@ -99,8 +104,10 @@ class GossipPeer(RoleBase):
         self._received_bytes += event.num_bytes if self._own is None else 0
         if self._state is not None or vector is None:
             return out
-        self._state, self._tau = start_gossip(vector, len(self._peers)), message.tau
-        self._round, self._join_at_s = message.round, math.inf
+        self._state = start_gossip(vector, len(self._peers))
+        self._tau = message.tau
+        self._round = message.round
+        self._join_at_s = math.inf
         return [*out, *self._next()]
 
     def _on_gossip(self, event: Received, message: Gossip) -> list[Instruction]:
@@ -117,7 +124,8 @@ class GossipPeer(RoleBase):
     def _next(self) -> list[Instruction]:
         assert self._state is not None
         self._round += 1
-        incoming, self._waiting = tuple(self._waiting), []
+        incoming = tuple(self._waiting)
+        self._waiting = []
         return [GossipSteps(job=self._job.name, round=self._round, tau=self._tau, state=self._state, incoming=incoming)]
 
     def _send_half(self, at_s: float) -> list[Instruction]:
@@ -148,7 +156,11 @@ class GossipPeer(RoleBase):
             "down_bytes": float(self._received_bytes),
             "dropped": float(self._dropped),
         }
-        self._sent_bytes, self._received_bytes, self._sending_s, self._dropped, self._compute_s = 0, 0, 0.0, 0, 0.0
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._sending_s = 0.0
+        self._dropped = 0
+        self._compute_s = 0.0
         message = PeerState(
             request_id=0,
             job=self._job.name,

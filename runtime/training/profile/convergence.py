@@ -144,7 +144,8 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, for
         Source: the estimates are those of Wang et al., JSAC 2019, Algorithm 3 (runtime/training/tau/adaptive.py).
         """
         mean, variance = progress
-        local, slope = self._local(tau, learning_rate, 1), self._factors * self._curvature
+        local = self._local(tau, learning_rate, 1)
+        slope = self._factors * self._curvature
         moved = (local.power - 1.0) * (mean - self._optima)
         to_weights = 2.0 / self._curvature
         distance = ((moved**2 + (local.power - 1.0) ** 2 * variance + local.noise) * to_weights).sum(axis=1)

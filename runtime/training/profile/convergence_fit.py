@@ -18,7 +18,8 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.training.profile.convergence import Array, ConvergenceModel, RoundMaps
 from drlctl.runtime.training.profile.recording import Recording
 
-NUM_CLASSES, CURVATURE_RATIO = 5, 5.0
+NUM_CLASSES = 5
+CURVATURE_RATIO = 5.0
 MIN_LOSS = 1e-6
 """Lower bound on losses before taking logarithms."""
 PRIOR_WEIGHT = 0.05
@@ -36,7 +37,8 @@ def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Ar
         clients[row, : len(recording.rounds)] = [len(record.clients) for record in recording.rounds]
     rates = np.array([recording.learning_rate for recording in recordings])
     every = model.rounds(taus.T.ravel(), np.tile(rates, longest), clients.T.ravel(), longest * len(recordings))
-    progress, losses = model.start(len(recordings)), np.empty((longest, len(recordings)))
+    progress = model.start(len(recordings))
+    losses = np.empty((longest, len(recordings)))
     for index in range(longest):
         columns = slice(index * len(recordings), (index + 1) * len(recordings))
         progress = RoundMaps(*(part[:, columns] for part in every)).apply(progress)
@@ -56,7 +58,8 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     recorded = np.concatenate([_recorded(recording) for recording in recordings])
     if not np.isfinite(recorded).all():
         raise InvalidInput("a run has losses that are not finite; leave out runs that diverged")
-    start, weights = _start(recordings), _weights(recordings)
+    start = _start(recordings)
+    weights = _weights(recordings)
 
     def residuals(parameters: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         model = _model(parameters, recordings)
@@ -89,7 +92,10 @@ def _start(recordings: Sequence[Recording]) -> npt.NDArray[np.float64]:
     rate = recordings[0].learning_rate
     lowest = max(min(float(_recorded(recording).min()) for recording in recordings), MIN_LOSS)
     shape = np.zeros(_NUM_SHAPE)
-    shape[_SPREAD], shape[_NOISE], shape[_IRREDUCIBLE], shape[_FASTEST] = 0.0, np.log(0.01), np.log(lowest / 2), np.log(0.5 / rate)
+    shape[_SPREAD] = 0.0
+    shape[_NOISE] = np.log(0.01)
+    shape[_IRREDUCIBLE] = np.log(lowest / 2)
+    shape[_FASTEST] = np.log(0.5 / rate)
     return np.concatenate([shape, np.zeros(NUM_CLASSES), np.full(NUM_CLASSES, np.log(0.1))])
 
 

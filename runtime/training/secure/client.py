@@ -51,11 +51,14 @@ class SecureClientRole(FederatedClient):
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
         assert self._round is not None
-        self._steps, self._done = steps, set()
+        self._steps = steps
+        self._done = set()
         if self._round.masking is None:  # never send an unmasked update
             return self._leave(steps.round, "the job uses secure aggregation, but the round has no masking settings", self._arrived_at_s)
         return [AnswerMasking(job=self._job.name, round=steps.round, message=self._round)]
 
     def _leave(self, number: int, reason: str, at_s: float) -> list[Instruction]:
-        self._last_round, self._round, self._join_at_s = number, None, at_s + REJOIN_S
+        self._last_round = number
+        self._round = None
+        self._join_at_s = at_s + REJOIN_S
         return self._decline(number, reason, at_s)

@@ -50,7 +50,11 @@ class MaskExchange:
         peer_of: Callable[[str], bytes],
         at_s: float,
     ) -> None:
-        self._job, self._round, self._threshold, self._ports, self._peer_of = job, number, threshold, ports, peer_of
+        self._job = job
+        self._round = number
+        self._threshold = threshold
+        self._ports = ports
+        self._peer_of = peer_of
         self._numbers = {name: index for index, name in enumerate(examples, start=1)}
         largest = max(examples.values())
         self._weights = {name: count / largest for name, count in examples.items()}
@@ -63,7 +67,9 @@ class MaskExchange:
         self._survivors: tuple[str, ...] = ()
         self._revealed: dict[str, Revealed] = {}
         self._up_bytes = self._down_bytes = 0
-        self._since_s, self._exchange_s, self._reveal_s = at_s, 0.0, 0.0
+        self._since_s = at_s
+        self._exchange_s = 0.0
+        self._reveal_s = 0.0
         self.deadline_at_s = at_s + job.step_deadline_s
 
     def place(self, client: str) -> Masking:
@@ -123,8 +129,10 @@ class MaskExchange:
 
     def ask(self, survivors: tuple[str, ...], at_s: float) -> list[Instruction]:
         """Ask the clients whose updates were received to unmask their sum."""
-        self.phase, self._survivors = "revealing", survivors
-        self._since_s, self.deadline_at_s = at_s, at_s + self._job.step_deadline_s
+        self.phase = "revealing"
+        self._survivors = survivors
+        self._since_s = at_s
+        self.deadline_at_s = at_s + self._job.step_deadline_s
         numbers = tuple(self._numbers[name] for name in survivors)
         return [
             self._send(name, Survivors(job=self._job.name, client=name, round=self._round, numbers=numbers), at_s) for name in survivors
@@ -151,7 +159,9 @@ class MaskExchange:
             return
         self._revealed[message.client] = message
         if len(self._revealed) >= self._threshold:
-            self.phase, self.deadline_at_s, self._reveal_s = "revealed", math.inf, at_s - self._since_s
+            self.phase = "revealed"
+            self.deadline_at_s = math.inf
+            self._reveal_s = at_s - self._since_s
 
     def _awaited(self) -> set[str]:
         """Clients whose answer is missing in this step."""
@@ -168,14 +178,17 @@ class MaskExchange:
         self._keys = {name: self._keys[name] for name in self._numbers if name in self._keys and name not in self.gone}
         if len(self._keys) < self._threshold:
             return self._lose("too_few_keys")
-        self.phase, self.deadline_at_s = "shares", at_s + self._job.step_deadline_s
+        self.phase = "shares"
+        self.deadline_at_s = at_s + self._job.step_deadline_s
         book = {self._numbers[name]: pair for name, pair in self._keys.items()}
         return [self._send(name, KeyBook(job=self._job.name, client=name, round=self._round, keys=book), at_s) for name in self._keys]
 
     def _after_shares(self, at_s: float) -> list[Instruction]:
         if len(self._shares) < self._threshold:
             return self._lose("too_few_shares")
-        self.phase, self.deadline_at_s, self._exchange_s = "updates", math.inf, at_s - self._since_s
+        self.phase = "updates"
+        self.deadline_at_s = math.inf
+        self._exchange_s = at_s - self._since_s
         out = []
         for name in self._shares:
             sealed = {self._numbers[other]: boxes[self._numbers[name]] for other, boxes in self._shares.items() if other != name}
@@ -183,7 +196,9 @@ class MaskExchange:
         return out
 
     def _lose(self, loss: Loss) -> list[Instruction]:
-        self.phase, self.loss, self.deadline_at_s = "lost", loss, math.inf
+        self.phase = "lost"
+        self.loss = loss
+        self.deadline_at_s = math.inf
         return []
 
     def _send(self, client: str, message: Message, at_s: float) -> Instruction:

@@ -41,13 +41,17 @@ class Masker:
     """
 
     def __init__(self, num_parameters: int, entropy: Entropy = os.urandom) -> None:
-        self._num_parameters, self._entropy = num_parameters, entropy
-        self._round, self._weight = -1, 0.0
+        self._num_parameters = num_parameters
+        self._entropy = entropy
+        self._round = -1
+        self._weight = 0.0
         self._client: SecureClient | None = None
 
     def answer(self, message: Round | KeyBook | Survivors) -> MaskKeys | KeyShares | Revealed:
         """The next message to the server. A `Round` creates new secrets."""
-        job, client, number = message.job, message.client, message.round
+        job = message.job
+        client = message.client
+        number = message.round
         match message:
             case Round():
                 return MaskKeys(job=job, client=client, round=number, keys=self._begin(message))
@@ -73,7 +77,8 @@ class Masker:
         if place is None:
             raise InvalidInput(f"round {message.round} has no masking settings")
         self._client = SecureClient(secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy)
-        self._round, self._weight = message.round, place.weight
+        self._round = message.round
+        self._weight = place.weight
         return self._client.public_keys()
 
     def _of(self, number: int) -> SecureClient:
@@ -84,7 +89,8 @@ class Masker:
 
 def read_masked(task: Decode, num_parameters: int) -> Decoded:
     """Decode a masked contribution as an update of uint32 [P]. The result has an error if it is invalid."""
-    contribution, header = task.contribution, task.contribution.header
+    contribution = task.contribution
+    header = task.contribution.header
     about = Decoded(job=task.job, client=task.client, round=task.round)
     try:
         tensors = unpack(task.payload).tensors

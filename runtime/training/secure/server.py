@@ -39,7 +39,8 @@ class SecureServer(FederatedServer):
         return SecureRounds(self._job, clients, num_parameters, self._ports)
 
     def _go_on(self, at_s: float) -> list[Instruction]:
-        exchange, waiting = self._masked.exchange, self._waiting
+        exchange = self._masked.exchange
+        waiting = self._waiting
         if waiting is None or exchange is None:
             return super()._go_on(at_s)
         if exchange.phase == "revealed":

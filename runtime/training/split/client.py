@@ -60,7 +60,8 @@ class SplitClient(RoleBase):
             return []
         if isinstance(message, Declined):
             if self._current is not None and message.round == self._current.round:
-                self._current, self._join_at_s = None, event.at_s
+                self._current = None
+                self._join_at_s = event.at_s
             return []
         if not isinstance(message, SplitStep):
             return []
@@ -138,10 +139,14 @@ class SplitClient(RoleBase):
             return []
         current.transfer_s += max(0.0, at_s - current.sent_at_s - message.dwell_s)
         if message.leg == "done":
-            self._current, self._num_rounds = None, self._num_rounds + 1
+            self._current = None
+            self._num_rounds = self._num_rounds + 1
             self._join_at_s = at_s + REJOIN_S
             return []
-        current.heard, current.heard_at_s, current.sent, current.resend_at_s = message, at_s, None, math.inf
+        current.heard = message
+        current.heard_at_s = at_s
+        current.sent = None
+        current.resend_at_s = math.inf
         return [self._task(message, payload)]
 
     def _task(self, message: SplitStep, payload: Payload) -> SplitTask:
@@ -163,11 +168,13 @@ class SplitClient(RoleBase):
         if sent is None:
             return []
         current.sent_at_s = at_s
-        current.sent_bytes, current.sending_s = current.sent_bytes + sent.num_bytes, current.sending_s + sent.sending_s
+        current.sent_bytes = current.sent_bytes + sent.num_bytes
+        current.sending_s = current.sending_s + sent.sending_s
         return [sent.send]
 
     def _give_up(self, current: _ClientRound, reason: str, at_s: float) -> list[Instruction]:
-        self._current, self._join_at_s = None, at_s + REJOIN_S
+        self._current = None
+        self._join_at_s = at_s + REJOIN_S
         return self._decline(current.round, reason, at_s)
 
     def _metrics(self, current: _ClientRound, at_s: float) -> dict[str, float]:

@@ -45,7 +45,8 @@ class ServerModel(nn.Module):
     def __init__(self, network: StagedCnn, cut: int) -> None:
         super().__init__()
         early = len(_early_ends(network, cut))
-        self._cut, self._ends = cut, network.exit_ends[early:]
+        self._cut = cut
+        self._ends = network.exit_ends[early:]
         self.stages = nn.ModuleList(islice(network.stages, cut, None))
         self.heads = nn.ModuleList(islice(network.heads, early, None))
 

@@ -60,13 +60,16 @@ class SplitSession:
 
     def react(self, message: SplitStep, at_s: float, num_bytes: int) -> Reaction:
         """Whether to compute an answer to a message, repeat the last answer, or ignore it."""
-        self.up_bytes, self.alive_at_s = self.up_bytes + num_bytes, at_s
+        self.up_bytes = self.up_bytes + num_bytes
+        self.alive_at_s = at_s
         came: tuple[int, Leg] = (message.step, message.leg)
         if came == self.heard:
             return "again" if not self.busy else "ignore"
         if self.busy or came != self.due:
             return "ignore"
-        self.heard, self.heard_at_s, self.busy = came, at_s, True
+        self.heard = came
+        self.heard_at_s = at_s
+        self.busy = True
         if message.loss is not None:
             self.losses[message.step] = message.loss
         if message.leg == "part":
@@ -79,13 +82,15 @@ class SplitSession:
 
     def advance(self, done: SplitDone, at_s: float) -> None:
         """Record the trainer's answer, and set the next expected message."""
-        self.busy, self.alive_at_s = False, at_s
+        self.busy = False
+        self.alive_at_s = at_s
         self.compute_s += done.compute_s
         if done.loss is not None:
             self.losses[done.step] = done.loss
         match done.answer:
             case "part":
-                self.handed_at_s, self.due = at_s, (0, "activations")
+                self.handed_at_s = at_s
+                self.due = (0, "activations")
             case "logits":
                 self.due = (done.step, "logit_gradients")
             case "gradients":
@@ -221,7 +226,8 @@ class SplitServerRole(RoleBase):
         return self._task(client, message, 0, "weights", weights)
 
     def _on_leg(self, event: Received, message: SplitStep) -> list[Instruction]:
-        client, session = self._clients.get(message.client), self._sessions.get(message.client)
+        client = self._clients.get(message.client)
+        session = self._sessions.get(message.client)
         if client is not None:
             client.peer = event.peer
         if session is None or session.round.round != message.round:
@@ -276,7 +282,8 @@ class SplitServerRole(RoleBase):
         return [sent.send]
 
     def _finish(self, done: SplitDone, session: SplitSession, at_s: float) -> list[Instruction]:
-        name, client = done.client, self._clients[done.client]
+        name = done.client
+        client = self._clients[done.client]
         del self._sessions[name]
         client.finished = done.round
         header = UpdateHeader(

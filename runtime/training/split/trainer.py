@@ -37,11 +37,14 @@ class SplitHalf:
     """One side of one client's network, with its optimiser and checkpoint."""
 
     def __init__(self, module: nn.Module, spec: LocalSpec, path: Path | None) -> None:
-        self._module, self._seed, self._path = module, spec.seed, path
+        self._module = module
+        self._seed = spec.seed
+        self._path = path
         self._optimiser = torch.optim.SGD(flat.trainable(module), lr=spec.learning_rate, momentum=spec.momentum)
         self._party = Party(module, self._optimiser)
         self.num_steps = 0
-        self._round, self._before = -1, b""
+        self._round = -1
+        self._before = b""
         if path is not None and path.is_file():
             self.num_steps = load_training(path.read_bytes(), module, self._optimiser)
 
@@ -49,7 +52,8 @@ class SplitHalf:
         """Begin or repeat a round. Raises InvalidTensor for weights float32 [P] of another network."""
         if number == self._round:
             self.num_steps = load_training(self._before, self._module, self._optimiser)
-        self._round, self._before = number, save_training(self._module, self._optimiser, self.num_steps)
+        self._before = save_training(self._module, self._optimiser, self.num_steps)
+        self._round = number
         flat.from_vector(self._module, weights)
         set_training_mode(self._module)
 
@@ -76,9 +80,11 @@ class SplitDevice:
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         job = prepare.job
-        self._job, self._after_step = job, after_step
+        self._job = job
+        self._after_step = after_step
         examples = load_job_data(job.data).part(prepare.client)
-        self._images, self._labels = examples.array[:, 0], examples.labels
+        self._images = examples.array[:, 0]
+        self._labels = examples.labels
         self._spec = msgspec.structs.replace(job.local, seed=job.local.seed + prepare.client)
         self._front = split_model(make_job_network(job), job.cut)[0]
         self._half = SplitHalf(self._front, self._spec, _path(prepare.folder, prepare.node))
@@ -147,7 +153,9 @@ class _ServedClient:
     """One client's whole network. The part after the cut is trained here; the rest only receives the client's weights."""
 
     def __init__(self, job: FitJob, path: Path | None, codec: UpdateCodec) -> None:
-        self._job, self._codec, self._network = job, codec, make_job_network(job)
+        self._job = job
+        self._codec = codec
+        self._network = make_job_network(job)
         self._front, self._back = split_model(self._network, job.cut)
         self._half = SplitHalf(self._back, job.local, path)
         self._start = np.zeros(0, dtype=np.float32)

@@ -36,7 +36,8 @@ def reuse_layers(base: nn.Module, network: nn.Module, layers: Sequence[str]) -> 
 
 def layer_names(network: nn.Module) -> tuple[str, ...]:
     """Dotted names of the layers, lowest first. The last one is the head, of the last exit if there are several."""
-    prefix, outer = "", network
+    prefix = ""
+    outer = network
     while len(inner := _with_parameters(outer)) == 1:
         ((name, outer),) = inner
         prefix += f"{name}."

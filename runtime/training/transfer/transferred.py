@@ -33,7 +33,8 @@ class Transferred:
     """
 
     def __init__(self, job: FitJob, transfer: TransferSpec, network: nn.Module) -> None:
-        self._spec, self._network = transfer, network
+        self._spec = transfer
+        self._network = network
         frozen = [network.get_submodule(name) for name in lowest_layers(network, transfer.frozen)]
         self._base = make_base(job, transfer)
         if transfer.frozen + transfer.tuned:

@@ -60,7 +60,8 @@ class AffineInt8:
 
 def fit(flat: np.ndarray) -> Affine:
     """Scale and zero point for floats [n], whose range is extended to contain 0. Raises InvalidTensor if one is not finite."""
-    low, high = float(flat.min(initial=0.0)), float(flat.max(initial=0.0))
+    low = float(flat.min(initial=0.0))
+    high = float(flat.max(initial=0.0))
     if not (math.isfinite(low) and math.isfinite(high)):
         raise InvalidTensor("int8 cannot encode infinities or NaN; use fp16 or identity, or find their cause")
     scale = max((high - low) / LEVELS, SMALLEST_SCALE)
@@ -82,7 +83,8 @@ def from_levels(levels: np.ndarray, parameters: Affine, dtype: np.dtype[np.float
     Raises MalformedMessage for a scale that is impossible for this dtype.
     """
     limit = float(np.finfo(dtype).max)
-    scale, zero_point = parameters.scale, parameters.zero_point
+    scale = parameters.scale
+    zero_point = parameters.zero_point
     if scale * LEVELS > 2.0 * limit * (1.0 + 1e-6):
         raise MalformedMessage(f"int8 scale {scale!r} is too large for {dtype} tensors")
     if scale * max(zero_point, LEVELS - zero_point) >= limit:  # the outermost level lies up to half a step outside the tensor's range

@@ -78,7 +78,8 @@ class CompressedCodec:
     """Compresses the frames of another codec, unless compression makes them larger."""
 
     def __init__(self, inner: Codec, compressor: ByteCompressor) -> None:
-        self._inner, self._compressor = inner, compressor
+        self._inner = inner
+        self._compressor = compressor
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """At most the size of the inner codec's frame. Raises the errors of the inner codec."""

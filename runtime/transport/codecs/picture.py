@@ -32,7 +32,9 @@ class PictureCodec:
 
     def __init__(self, kind: str, quality: int, shrink: int = 1) -> None:
         """`quality`: 1 to 100, as the format defines it.  `shrink`: divides both sides before the encoding."""
-        self._kind, self._quality, self._shrink = kind, quality, shrink
+        self._kind = kind
+        self._quality = quality
+        self._shrink = shrink
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """The content of a picture file."""

@@ -47,7 +47,8 @@ def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
         raise MalformedMessage(f"{len(code)} bytes are too many for {num_kept} of {num_elements} indices")
     width = _low_bits(num_kept, num_elements)
     bits = np.unpackbits(np.frombuffer(code, dtype=np.uint8), bitorder="little")
-    low_parts, upper = bits[: num_kept * width], bits[num_kept * width :]
+    low_parts = bits[: num_kept * width]
+    upper = bits[num_kept * width :]
     ends = np.flatnonzero(upper)
     if ends.size != num_kept or low_parts.size != num_kept * width:
         raise MalformedMessage(f"expected {num_kept} of {num_elements} indices, got {ends.size} in {len(code)} bytes")

@@ -40,7 +40,8 @@ class TopKCodec:
         if dtype not in LOSSY_DTYPES:
             parameters_of(header, AsIs)
             return read_raw(frame, spec)
-        size, num_kept = num_elements(spec), parameters_of(header, Sparse).num_kept
+        size = num_elements(spec)
+        num_kept = parameters_of(header, Sparse).num_kept
         if num_kept > self._kept(size):
             raise MalformedMessage(f"topk{self._density_percent} keeps at most {self._kept(size)} of {size} elements, got {num_kept}")
         end = num_kept * dtype.itemsize
@@ -51,7 +52,8 @@ class TopKCodec:
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Upper bound, exact for tensors without zeros."""
-        dtype, size = dtype_of(spec), num_elements(spec)
+        dtype = dtype_of(spec)
+        size = num_elements(spec)
         if dtype not in LOSSY_DTYPES:
             return raw_bytes(spec)
         return self._kept(size) * dtype.itemsize + bound_bytes(self._kept(size), size)

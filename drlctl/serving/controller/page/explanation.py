@@ -51,7 +51,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 def explain(request: Request, cost_model: CostModel) -> Explanation:
     """Compute again what the controller computed for this request.  Any thread may call it."""
-    question, candidates = request.question, []
+    question = request.question
+    candidates = []
     if question is not None and question.answer.reason in ("policy", "drift", "stale_telemetry"):
         with np.errstate(all="ignore"):
             candidates = _candidates(question, request.ended.decision)
@@ -83,14 +84,16 @@ def _candidates(question: Answered, taken: Decision | None) -> list[Candidate]:
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
-    scores, preferences = -with_queues, None
+    scores = -with_queues
+    preferences = None
     if question.answer.reason == "policy" and (learned := _learned_scores(question, raw)) is not None:
         scores = learned
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
     best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}
     chosen = model.find(taken) if taken is not None and msgspec.structs.replace(taken, tau=None) in model else None
-    shown, errors = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}, model.mean("expected_error")
+    shown = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}
+    errors = model.mean("expected_error")
     return [
         Candidate(
             choice=choice_of(model.decisions[index], model),

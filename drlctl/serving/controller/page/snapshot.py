@@ -16,7 +16,8 @@ from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Requ
 from drlctl.serving.controller.supervisor import ReportingDevice, Supervisor
 
 RECENT_S = 10.0
-SHOWN_REQUESTS, SHOWN_DECISIONS = 10, 6
+SHOWN_REQUESTS = 10
+SHOWN_DECISIONS = 6
 
 
 class DecisionText(msgspec.Struct, frozen=True):
@@ -76,8 +77,12 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 def snapshot(supervisor: Supervisor) -> Snapshot:
     """The present state.  Any thread may call it."""
-    history, loaded, drift = supervisor.history, supervisor.loaded, supervisor.drift
-    now_s, requests, model = history.clock(), list(history.requests)[::-1], loaded.cost_model
+    history = supervisor.history
+    loaded = supervisor.loaded
+    drift = supervisor.drift
+    now_s = history.clock()
+    requests = list(history.requests)[::-1]
+    model = loaded.cost_model
     recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= RECENT_S, requests))
     recent_s = max(now_s - recent[-1].at_s, 0.1) if len(recent) == history.requests.maxlen else RECENT_S
     by_device: dict[str, list[Request]] = {}
@@ -151,7 +156,8 @@ def choice_of(decision: Decision | None, cost_model: CostModel) -> DecisionText:
 
 def decider_of(request: Request) -> str:
     """The policy, rule or client whose decision was carried out."""
-    by, question = request.ended.decided_by, request.question
+    by = request.ended.decided_by
+    question = request.question
     if by != "fallback":
         return {"controller": "the policy", "client": "the client", "nobody": "nobody"}[by]
     if question is None or question.answer.by != "fallback" or getattr(question.answer.message, "decision", None) != request.ended.decision:

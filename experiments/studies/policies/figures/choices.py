@@ -44,7 +44,8 @@ def choices_by_rate(data: PlotData) -> Figure | None:
     figure = Figure(figsize=(COLUMN_INCHES, 3.6))
     panels = figure.subplots(len(shown), 1, sharey=True, squeeze=False)[:, 0]
     for axes, (policy, records) in zip(panels, groups.items(), strict=True):
-        rates, chosen = rates_of[policy], np.array([_choice(record) for record in records])
+        rates = rates_of[policy]
+        chosen = np.array([_choice(record) for record in records])
         parts = np.array_split(np.argsort(rates), NUM_RATES)
         start = np.zeros(NUM_RATES)
         for name in names:

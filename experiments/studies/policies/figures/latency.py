@@ -48,7 +48,8 @@ def latency_distribution(data: PlotData) -> Figure:
     axes = figure.subplots()
     groups = by_policy(data.records)
     for name in reversed(data.policies):
-        shade, width = colour(data, name), 2.0 if name == data.summary.learned else 1.2
+        shade = colour(data, name)
+        width = 2.0 if name == data.summary.learned else 1.2
         answered_ms = np.sort([1e3 * record.latency_s for record in groups[name] if not record.failed])
         if len(answered_ms):
             share = 100 * np.arange(1, len(answered_ms) + 1) / len(groups[name])

@@ -37,7 +37,8 @@ def accuracy_by_bytes(data: PlotData) -> Figure | None:
     smallest = min(variants, key=lambda variant: sum(one.num_bytes for one in inner_cuts(profile, variant)))
     for number, variant in enumerate(variants):
         shade = (palette.LEARNED, *palette.POLICIES.values())[number % (1 + len(palette.POLICIES))]
-        formats, inner = picture_formats(profile, variant), inner_cuts(profile, variant)
+        formats = picture_formats(profile, variant)
+        inner = inner_cuts(profile, variant)
         axes.plot(*_points(formats), marker="o", markersize=3, linewidth=1, color=shade, label=variant)
         axes.plot(*_points(inner), marker="x", markersize=4, linestyle="none", markeredgewidth=0.8, color=shade)
         if number == 0:
@@ -74,7 +75,8 @@ def _useful(inner: list[Sent]) -> list[Sent]:
 
 def picture_formats(profile: Profile, variant: str) -> list[Sent]:
     """The picture as it is and in each measured format, the smallest first."""
-    info, files = profile.variants[variant], profile.files
+    info = profile.variants[variant]
+    files = profile.files
     num_bytes = files.mean_bytes(SPLIT) if files else float(info.cut_bytes[0])
     fixed_s, per_byte_s = files.decode_s["device"] if files else (0.0, 0.0)
     found = [Sent("file" if files else "raw", num_bytes, info.accuracy[SPLIT][-1], 0.0)]

@@ -71,8 +71,12 @@ class SecureClient:
     def __init__(self, config: SecureConfig, number: int, entropy: Entropy) -> None:
         if not 1 <= number <= config.num_clients:
             raise InvalidInput(f"clients are numbered 1..{config.num_clients}, got {number}")
-        self._config, self._number, self._entropy = config, number, entropy
-        self._seal_key, self._mask_key, self._own_seed = entropy(KEY_BYTES), entropy(KEY_BYTES), entropy(KEY_BYTES)
+        self._config = config
+        self._number = number
+        self._entropy = entropy
+        self._seal_key = entropy(KEY_BYTES)
+        self._mask_key = entropy(KEY_BYTES)
+        self._own_seed = entropy(KEY_BYTES)
         self._keys: dict[int, KeyPair] = {}
         self._kept: dict[int, SharePair] = {}
         self._due = "share_keys"

@@ -62,7 +62,8 @@ def join_shares(shares: Sequence[Share], threshold: int) -> bytes:
         raise InvalidInput(f"expected {threshold} distinct shares, got x = {[share.x for share in shares]}")
     secret = 0
     for share in chosen:
-        numerator, denominator = 1, 1
+        numerator = 1
+        denominator = 1
         for other in chosen:
             if other.x != share.x:
                 numerator = numerator * other.x % PRIME
