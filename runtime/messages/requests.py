@@ -213,7 +213,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of a request's latency. They do not overlap, and `total_s()` is the latency."""
 
     client_s: float = 0.0
-    """From the intended arrival until the device receives the request, and from its answer until the client has it."""
+    """From the intended arrival until the client sends the request. The live environment adds the way to the device and back."""
     preprocess_s: float = 0.0
     """Checking the input before the decision."""
     decision_s: float = 0.0
@@ -264,7 +264,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     decision: Decision | None = None
     decided_by: DecidedBy = "nobody"
     latency_s: float = 0.0
-    """From the intended arrival until the client received the answer or the failure."""
+    """From the intended arrival until the answer or the failure. The way between client and device counts only as in `client_s`."""
     deadline_s: float = 0.0
     breakdown: Breakdown = Breakdown()
     exit: int | None = None

@@ -134,6 +134,7 @@ class Pipeline:
         return self.loading.reset(self._segments_in_use()) if self.loading is not None else []
 
     def _queue(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
+        """Let the task wait for the worker. The owner calls `start_next` after each event, and the task continues in `on_computed`."""
         refusal = self.scheduler.offer(task, decision, at_s)
         return self.refuse(task, refusal) if refusal is not None else []
 

@@ -98,7 +98,7 @@ def _difficulty(config: NodeConfig) -> dict[str, DifficultyPredictor]:
     return {predictor.card.model: predictor for predictor in map(read_difficulty, folders) if predictor.targets}
 
 
-class Node:
+class NodeLoop:
     """Performs the instructions of a state machine, and passes events to it. Leaving the `with` block closes all threads and sockets."""
 
     def __init__(
@@ -159,7 +159,7 @@ class Node:
         """Address on which it listens."""
         return self._sockets.router.address
 
-    def __enter__(self) -> Node:
+    def __enter__(self) -> NodeLoop:
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -311,7 +311,7 @@ def peak_memory_bytes() -> int:
 
 
 @contextmanager
-def stopping_on_signals(node: Node) -> Iterator[None]:
+def stopping_on_signals(node: NodeLoop) -> Iterator[None]:
     """Stop the node on SIGTERM and SIGINT."""
 
     def stop(number: int, frame: FrameType | None) -> None:
@@ -337,7 +337,7 @@ def run_node(
     `on_status` and `on_outcome` as in Node. `http`: address of its status pages, which the ready line tells.
     """
     require_posix()
-    with Node(config, fallback, on_status, on_outcome) as node, stopping_on_signals(node):
+    with NodeLoop(config, fallback, on_status, on_outcome) as node, stopping_on_signals(node):
         ready = {
             "ready": True,
             "name": config.name,

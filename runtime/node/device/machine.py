@@ -181,6 +181,7 @@ class DeviceMachine:
         return self._decide(request, event.at_s) if last is None else [self._answer(request, "ok", "", event.at_s, last)]
 
     def _decide(self, request: DeviceRequest, at_s: float) -> Effects:
+        """Ask for a decision. The request continues in `_carry_out` when the controller has answered, or the fallback."""
         if request.submit.decision is not None:
             request.asked_at_s = at_s
             return [Chosen(request, request.submit.decision, "client")]

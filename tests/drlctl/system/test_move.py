@@ -22,7 +22,7 @@ from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
 from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import Node
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
@@ -53,12 +53,12 @@ class Site:
     def allow(self, host: str, name: str, role: Role) -> None:
         allow(self._folder / host, name, Keyring(self._folder / name).own.public, (role,))
 
-    def start(self, name: str, *folders: Path, preload: bool = False, **more: Any) -> Node:
+    def start(self, name: str, *folders: Path, preload: bool = False, **more: Any) -> NodeLoop:
         own, tier = self._folder / name, "device" if name == "device" else "edge"
         more |= {"model_dirs": tuple(map(str, folders)), "keys": str(own), "store_dir": str(own / "store")}
         return self._stack.enter_context(serving(NodeConfig(name=name, tier=tier, topology=TOPOLOGY, preload=preload, **more)))
 
-    def connect(self, node: Node) -> Session:
+    def connect(self, node: NodeLoop) -> Session:
         return self._stack.enter_context(Session(self._context, node.address))
 
     def part(self, model: Path, name: str, variant: str) -> Path:
@@ -76,11 +76,11 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         yield Site(tmp_path, stack)
 
 
-def move(source: Node, target: Node, *options: str) -> Result:
+def move(source: NodeLoop, target: NodeLoop, *options: str) -> Result:
     return CliRunner().invoke(app, ["move", source.address, target.address, *options])
 
 
-def wait_for(device: Session, edge: Node, state: str) -> None:
+def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
     wait_until(lambda: (edge.address, state) in [(one.address, one.state) for one in device.status().edges], f"the state {state!r}")
 
 

@@ -25,7 +25,7 @@ from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import Node
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import silent
@@ -108,7 +108,7 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
 def test_a_device_does_not_start_with_the_fallback_of_another_version() -> None:
     fallback = DeviceFallback(replace(make_cost_model("net"), model_version="trained"))
     with pytest.raises(InvalidProfile, match="is for version trained of 'net'"):
-        Node(node("device", add()), fallback)
+        NodeLoop(node("device", add()), fallback)
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:

@@ -17,7 +17,7 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.process import Node
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -56,9 +56,9 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
 
 
 @contextmanager
-def serving(config: NodeConfig) -> Iterator[Node]:
+def serving(config: NodeConfig) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
-    with Node(config) as node:
+    with NodeLoop(config) as node:
         thread = threading.Thread(target=node.run, name="node")
         thread.start()
         try:
@@ -148,11 +148,11 @@ def test_an_unreadable_trace_is_refused_at_the_start(digits_model: Path, tier: s
         topology=Topology(**link),  # type: ignore[arg-type]
     )
     with pytest.raises(InvalidConfig, match="nowhere"):
-        Node(node)
+        NodeLoop(node)
 
 
 def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Path) -> None:
     """An invalid controller address in the configuration raises an error when the node is created."""
     with pytest.raises(InvalidConfig, match="garbage"):
-        Node(config(digits_model, controller="garbage"))
+        NodeLoop(config(digits_model, controller="garbage"))
     assert not [thread for thread in threading.enumerate() if thread.name in {"compute", "delay-line"}]
