@@ -13,6 +13,7 @@ import threading
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -23,7 +24,6 @@ from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.examples import random_tensor
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, read_stored, segment_key
-from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
 from drlctl.runtime.inference.batching import stack, unstack
@@ -32,6 +32,9 @@ from drlctl.runtime.inference.providers import CPU, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import spec_of
+
+if TYPE_CHECKING:  # so that a change of the store does not change the key of a built model
+    from drlctl.runtime.artifacts.store import StoredModel
 
 LARGE_FACTOR = 4
 """After a request with this many times the typical number of values, a session returns its spare memory."""

@@ -222,8 +222,8 @@ def test_an_evaluation_says_what_is_not_simulated(tmp_path: Path, run_here: RunH
 
 
 @pytest.mark.parametrize("option", ["--episodes=5", "--ray=auto"])
-def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(option: str, run_here: RunHere) -> None:
-    done = run_here("evaluate", option)
+def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(option: str, run_here: RunHere, tmp_path: Path) -> None:
+    done = run_here("evaluate", option, cwd=tmp_path)
     assert done.returncode == 2
     assert "need --simulated" in done.stderr
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -108,7 +109,7 @@ def looked(inspect: Inspect, at_s: float) -> Inspected:
         started_at_s=at_s - LOOK_S,
         finished_at_s=at_s,
         at_s=at_s,
-        fingerprint=inspect_input(inspect).fingerprint,
+        fingerprint=inspect_input(msgspec.structs.replace(inspect, difficulty=None)).fingerprint,
         thumbnail=small,
         difficulty=TOLD if inspect.difficulty is not None else (),
     )

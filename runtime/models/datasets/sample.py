@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
-from drlctl.runtime.artifacts.manifest import payload_bytes
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import detect, folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import LABELS, by_example, is_array_file, read_arrays
@@ -18,6 +17,7 @@ from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
+from drlctl.runtime.transport.codecs.raw import raw_bytes
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.datasets.folder import Pictures
@@ -86,7 +86,8 @@ def _without_data(spec: ModelSpec) -> dict[str, Examples]:
         first, *further = by_example(arrays, spec.own_inputs, spec.example)
         return dict.fromkeys(PARTS, Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further)))
     rng = np.random.default_rng(spec.fit.seed)
-    num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, payload_bytes(spec.inputs.values()))))
+    example_bytes = sum(map(raw_bytes, spec.inputs.values()))
+    num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes)))
     return {part: draw_examples(spec.inputs.values(), num, rng) for part in PARTS}
 
 

@@ -75,7 +75,7 @@ def test_constant_reshape_keeps_its_batch(allowzero: int) -> None:
 def test_no_constant_is_left_unread() -> None:
     """Constants that are not used after the conversion are removed."""
     single = graph([helper.make_node("Reshape", ["x", "flat"], ["y"])], {"flat": [1, 6], "other": [1]}, (1, 2, 3), (1, 6))
-    assert {tensor.name for tensor in open_batch_axis(single).graph.initializer} == {"other", "y_shape"}
+    assert {tensor.name for tensor in open_batch_axis(single).graph.initializer} == {"y_shape"}
 
 
 def test_model_given_is_left_alone() -> None:
