@@ -39,8 +39,10 @@ from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part,
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 
 NUM_STEPS = 6
-NUM_EPISODES = {"vectorised": 500, "event-driven": 50}
-"""Simulator -> the number of its episodes that give the verdict.  In `congested`, 500 show a saving of 1 %."""
+NUM_EPISODES = {"vectorised": 300, "event-driven": 50}
+"""Simulator -> the number of its episodes that give the verdict.  In `congested`, 300 give an interval of about 1 % to either side."""
+MAX_TIMESTEPS = 400_000
+"""Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
 LEFT_OUT = ("generalist", "queue-price")
 """Training begins with the generalist, and the queue price takes part with its tuned factors."""
 NUM_LIVE_RULES = 2
@@ -85,6 +87,12 @@ class Steps:
         note(f"      done in {self.seconds[name]:.1f} s")
 
 
+def shortened(scenario: Scenario) -> Scenario:
+    """The scenario with a training of at most MAX_TIMESTEPS decisions, unless it sets its own number."""
+    timesteps = scenario.training.timesteps or min(MAX_TIMESTEPS, training_steps(scenario))
+    return msgspec.structs.replace(scenario, training=msgspec.structs.replace(scenario.training, timesteps=timesteps))
+
+
 def quickened(scenario: Scenario) -> Scenario:
     """The scenario with little training and one short live episode per policy, to see that it works."""
     training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, training_steps(scenario)))
@@ -100,7 +108,7 @@ def quickened(scenario: Scenario) -> Scenario:
 def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
     """Run all steps; `quick`: see `quickened`.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    scenario = quickened(scenario) if quick else scenario
+    scenario = quickened(scenario) if quick else shortened(scenario)
     for line in (*scenario.topology.emulation_notice(), *training_notice(scenario)):
         note(line)
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else NUM_EPISODES[simulator_for(scenario, ())]))
