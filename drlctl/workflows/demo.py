@@ -41,8 +41,10 @@ from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 NUM_STEPS = 6
 NUM_EPISODES = {"vectorised": 300, "event-driven": 50}
 """Simulator -> the number of its episodes that give the verdict.  In `congested`, 300 give an interval of about 1 % to either side."""
-MAX_TIMESTEPS = 400_000
+MAX_TIMESTEPS = 300_000
 """Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
+NUM_ENVS = 256
+"""As for a million decisions.  With the 64 that `drlctl train` takes for fewer, each decision takes twice as long."""
 LEFT_OUT = ("generalist", "queue-price")
 """Training begins with the generalist, and the queue price takes part with its tuned factors."""
 NUM_LIVE_RULES = 2
@@ -89,8 +91,10 @@ class Steps:
 
 def shortened(scenario: Scenario) -> Scenario:
     """The scenario with a training of at most MAX_TIMESTEPS decisions, unless it sets its own number."""
-    timesteps = scenario.training.timesteps or min(MAX_TIMESTEPS, training_steps(scenario))
-    return msgspec.structs.replace(scenario, training=msgspec.structs.replace(scenario.training, timesteps=timesteps))
+    if scenario.training.timesteps or training_steps(scenario) <= MAX_TIMESTEPS:
+        return scenario
+    training = msgspec.structs.replace(scenario.training, timesteps=MAX_TIMESTEPS, num_envs=scenario.training.num_envs or NUM_ENVS)
+    return msgspec.structs.replace(scenario, training=training)
 
 
 def quickened(scenario: Scenario) -> Scenario:
