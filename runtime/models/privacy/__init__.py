@@ -1,1 +1,1 @@
-"""What the tensors at a cut reveal about the input."""
+"""Privacy measures: how much of an input can be recovered from the tensors at a cut."""
