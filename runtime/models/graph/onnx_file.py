@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from graphlib import TopologicalSorter
@@ -19,7 +20,7 @@ import msgspec
 import numpy as np
 import onnx
 import onnxruntime as ort
-from onnx import TensorProto, external_data_helper, helper, version_converter
+from onnx import TensorProto, external_data_helper, helper, numpy_helper, version_converter
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
@@ -197,6 +198,7 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
     model = _modern(model)
     if not precision(model):
         model = _folded(model)
+    _make_activations_unsigned(model.graph)
     for number, node in enumerate(model.graph.node):
         node.name = f"{node.op_type}_{number}"  # names may be missing, and the quantiser needs them
     return model
@@ -261,6 +263,31 @@ def _modern(model: onnx.ModelProto) -> onnx.ModelProto:
         return version_converter.convert_version(model, MIN_OPSET)
     except Exception:  # noqa: BLE001  # the converter's exceptions have no common base
         return model
+
+
+def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
+    """Shift the int8 tensors between a quantisation and its only dequantisation to uint8.  They stand for the same values.
+
+    On x86, ONNX Runtime computes a layer in integers only after this change, which it makes itself if it has both operators
+    (`QDQS8ToU8Transformer`).  A cut separates them, so the next layer would run in floats, more slowly and with other rounding.
+    """
+    uses = Counter([*(name for node in graph.node for name in read_by(node)), *(value.name for value in graph.output)])
+    weights = {tensor.name: tensor for tensor in graph.initializer}
+    quantisers = {node.output[0]: node for node in graph.node if node.op_type == "QuantizeLinear"}
+    for node in graph.node:
+        if node.op_type != "DequantizeLinear" or node.input[0] not in quantisers or uses[node.input[0]] > 1 or uses[node.output[0]] > 1:
+            continue
+        pair = (quantisers[node.input[0]], node)
+        zeros = [weights[name] for each in pair for name in each.input[2:] if name in weights]
+        declares_type = any(attribute.name == "output_dtype" for attribute in pair[0].attribute)
+        if declares_type or [(zero.data_type, math.prod(zero.dims)) for zero in zeros] != [(TensorProto.INT8, 1)] * 2:
+            continue
+        for each, zero in zip(pair, zeros, strict=True):
+            each.input[2] = f"drlctl_unsigned_{zero.name}"
+            if each.input[2] not in weights:
+                shifted = np.asarray(numpy_helper.to_array(zero).astype(np.int16) + 128, np.uint8)
+                weights[each.input[2]] = numpy_helper.from_array(shifted, each.input[2])
+                graph.initializer.append(weights[each.input[2]])
 
 
 def _folded(model: onnx.ModelProto) -> onnx.ModelProto:

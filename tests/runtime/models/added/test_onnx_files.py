@@ -57,9 +57,10 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
     else:
         quantization.quantize_static(plain, file, OnePicture(), quant_format=quantization.QuantFormat[form])
     engine = add(file)
-    if form == "QDQ" and any("change the answer" in note for note in engine.manifest.notes):
-        pytest.xfail("known fault, seen on a CPU without VNNI: cuts are left out, and the answer is one quantisation step from the file's")
+    assert not any("change the answer" in note for note in engine.manifest.notes)
     assert engine.manifest.num_stages >= 5
+    if form == "QDQ":  # after a cut in int8, an x86 processor would compute the next layer in floats
+        assert {spec.dtype for cut in engine.manifest.variants["fp32"].cuts[1:] for spec in cut} == {"uint8"}
     assert_like_file(engine, file, PICTURE, tolerance=1e-2 if form == "float16" else 1e-5)
 
 
