@@ -58,6 +58,7 @@ def test_a_trained_policy_is_loaded_and_compared(algo: str, tmp_path: Path) -> N
     assert drlctl.evaluate(scenario, ["greedy"], bundle=bundle, episodes=2, out=tmp_path).policies.keys() == {"greedy", "learned"}
 
 
+@pytest.mark.slow
 def test_an_unknown_policy_is_refused() -> None:
     with pytest.raises(drlctl.DrlctlError, match="did you mean 'greedy'"):
         drlctl.simulate("calm", "gredy")

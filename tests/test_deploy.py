@@ -38,6 +38,7 @@ def test_mounted_files_exist() -> None:
     assert [source for source in sources if source.startswith(".") and not (ROOT / source).exists()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["node", "controller", "learner"])
 def test_the_guide_gives_each_unit_valid_options(name: str) -> None:
     unit = (DEPLOY / "systemd" / f"drlctl-{name}.service").read_text()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import shlex
 import tomllib
@@ -20,6 +21,7 @@ from drlctl.system.inference import LABEL
 
 ROOT = Path(__file__).parents[1]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "examples").glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
+COMMANDS = typer.main.get_command(app)
 FOLDERS = ("runtime", "envs", "agents", "experiments", "drlctl", "benchmarks", "tests", "docs", "examples")
 WRITTEN_BY_READERS = {
     "detector.py",
@@ -49,6 +51,7 @@ def pages() -> Any:
     return pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
+@functools.cache
 def all_files() -> set[str]:
     """The files at the top of the repository, and all those of its packages."""
     paths = [*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
@@ -68,6 +71,7 @@ def test_files_and_links_exist(page: Path) -> None:
     assert missing == []
 
 
+@pytest.mark.slow
 @pages()
 def test_benchmarks_exist(page: Path) -> None:
     """Every `make bench ARGS=name` names a benchmark."""
@@ -82,7 +86,7 @@ def test_commands_have_these_options(page: Path) -> None:
     blocks = "\n".join(page.read_text(encoding="utf-8").split("```")[1::2])
     for line in COMMAND.findall(blocks):
         words = shlex.split(line.partition("# ")[0])[1:]
-        command: Any = typer.main.get_command(app)
+        command: Any = COMMANDS
         while words and hasattr(command, "commands") and not words[0].startswith("-"):
             assert words[0] in command.commands, line
             command = command.commands[words.pop(0)]

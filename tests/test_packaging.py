@@ -117,6 +117,7 @@ def test_an_own_torch_stays() -> None:
     assert install.version_options("2.9.1+cu126") == ["torch==2.9.1+cu126"]
 
 
+@pytest.mark.slow
 def test_code_and_pages_name_only_extras_that_exist_and_never_drlctl_on_pypi() -> None:
     files = [
         *ROOT.glob("*.md"),

@@ -57,6 +57,7 @@ def build_networks(job: FitJob) -> None:
 JOB = FitJob(name="j", folder="state", transfer=TransferSpec(checkpoint="base", network=NetworkSpec()))
 
 
+@pytest.mark.slow
 def test_a_scenario(tmp_path: Path) -> None:
     """Whichever of its strings names the module."""
     path, job = tmp_path / "mine.toml", {key: value for key, value in msgspec.to_builtins(JOB).items() if value is not None}

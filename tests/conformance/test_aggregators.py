@@ -60,6 +60,7 @@ def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> 
         np.testing.assert_allclose(aggregator.rule(few), aggregator.rule(many), rtol=1e-5, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(hnp.arrays(np.float32, 4, elements=VALUES), st.integers(1, 100))
 def test_one_update_is_the_result(delta: np.ndarray, num_examples: int) -> None:
@@ -68,6 +69,7 @@ def test_one_update_is_the_result(delta: np.ndarray, num_examples: int) -> None:
         np.testing.assert_array_equal(aggregator.rule([update_of(delta, num_examples=num_examples)]), delta, err_msg=name)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(hnp.arrays(np.float32, 4, elements=VALUES), st.integers(1, 12))
 def test_equal_updates_are_the_result(delta: np.ndarray, num_clients: int) -> None:
@@ -77,6 +79,7 @@ def test_equal_updates_are_the_result(delta: np.ndarray, num_clients: int) -> No
         np.testing.assert_allclose(aggregator.rule(updates), delta, rtol=1e-6, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     hnp.arrays(np.float32, (8, 3), elements=st.floats(-1.0, 1.0, width=32)),

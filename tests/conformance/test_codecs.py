@@ -128,6 +128,7 @@ def test_headers_survive_the_wire(codec: Codec) -> None:
 # ---------------------------------------------------------------- accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", LOSSLESS)
 def test_identity_is_exact_whatever_is_behind_it(name: str, dtype: str) -> None:
@@ -172,6 +173,7 @@ def test_int8_is_within_half_a_step_and_keeps_zero(tensor: np.ndarray) -> None:
     assert (decoded[wide == 0.0] == 0.0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("density_percent", sorted(int(name[4:]) for name in LOSSY if name.startswith("topk")))
 @given(tensor=finite_arrays(FLOATS))
 def test_topk_keeps_the_largest_exactly(density_percent: int, tensor: np.ndarray) -> None:
@@ -233,6 +235,7 @@ def test_flipped_bits_never_crash(name: str, data: st.DataObject) -> None:
     assert_decodes_or_is_malformed(CODECS[name], encoded.header, bytes(frame), spec_of(tensor))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "uint8"])
 def test_every_truncation_and_trailing_garbage_are_malformed(codec: Codec, dtype: str) -> None:
     """A frame that is too short or too long raises MalformedMessage."""
@@ -244,6 +247,7 @@ def test_every_truncation_and_trailing_garbage_are_malformed(codec: Codec, dtype
             codec.decode(encoded.header, frame, spec_of(tensor))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in CODECS if "+" in name])
 @pytest.mark.parametrize("dtype", ["float32", "uint8"])
 def test_a_decompression_bomb_is_refused(name: str, dtype: str) -> None:
@@ -264,6 +268,7 @@ def test_a_decompression_bomb_is_refused(name: str, dtype: str) -> None:
     assert peak_bytes <= 2 * raw_bytes(due) + 64 * 1024
 
 
+@pytest.mark.slow
 def test_decoding_allocates_a_small_multiple_of_the_tensor(codec: Codec) -> None:
     """Decoding allocates at most four times the tensor's size."""
     tensor = activations((1, 64, 64, 64), "float32")

@@ -247,6 +247,7 @@ def test_the_vectorised_environment_follows_gymnasium() -> None:
     env.close()
 
 
+@pytest.mark.slow
 def test_a_picture_of_each_step(cost_model: CostModel) -> None:
     """`render` returns an array, whose content changes with the decisions; without a render mode it returns nothing."""
     made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, render_mode="rgb_array")
@@ -276,6 +277,7 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
     made.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])], ids=["int", "numpy int", "list", "array"])
 def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     def second_episodes(first: Any) -> list[list[float]]:
@@ -286,6 +288,7 @@ def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     assert second_episodes(seed) == second_episodes(seed) != second_episodes(np.add(seed, 10))
 
 
+@pytest.mark.slow
 def test_each_environment_needs_a_seed() -> None:
     with pytest.raises(ValueError, match="each of the 3 environments, got 2"):
         gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm").reset(seed=[7, 8])

@@ -141,6 +141,7 @@ def test_profiles_of_version_0_1_work_with_their_scenario() -> None:
         pair(load_scenario("levels"), earlier)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["congested", "grocery"])
 def test_a_slowed_cost_model_is_that_of_the_slowed_profile(name: str) -> None:
     """The controller, which has only a cost model, and the learner, which has the profile, mean the same by a slower tier."""

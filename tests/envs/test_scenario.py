@@ -67,6 +67,7 @@ FOREIGN_FILES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "name"), [*((text, "os:mkdir") for text in FOREIGN_NETWORKS), *zip(FOREIGN_FILES, ("/etc", "..", "/etc", ".."), strict=True)]
 )
@@ -203,6 +204,7 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
         load_scenario(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", shipped_scenarios())
 def test_a_setting_changes_only_its_key(name: str) -> None:
     """All other keys keep their values, and the last setting of a key counts."""

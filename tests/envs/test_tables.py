@@ -86,6 +86,7 @@ def test_decisions_use_only_measured_tiers(profile: Profile) -> None:
         assert {decision.cuts[1] for decision in env.unwrapped.cost_model.decisions} == {2}  # nothing runs in the cloud
 
 
+@pytest.mark.slow
 def test_both_simulators_charge_the_table_s_energy(profile: Profile, tmp_path: Path) -> None:
     """Block 1 on the device and block 2 on the edge take 2 + 1 joules, whatever the radio sends."""
     weights = "latency_per_s = 0\nmiss = 0\nerror = 0\nenergy_per_joule = 1"

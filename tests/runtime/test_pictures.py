@@ -34,6 +34,7 @@ def exif(orientation: int) -> Image.Exif:
     return tags
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("orientation", STORED_AS)
 @pytest.mark.parametrize("suffix", ["png", "tiff", "webp"])
 def test_pictures_stand_as_their_orientation_says(tmp_path: Path, suffix: str, orientation: int) -> None:
@@ -92,6 +93,7 @@ def test_grey_pictures_are_known_by_their_headers(tmp_path: Path, mode: str, gre
     assert are_grey([tmp_path / "x.png", tmp_path / "y.png"]) is grey
 
 
+@pytest.mark.slow
 def test_a_picture_that_unpacks_to_too_much_is_refused_by_its_header(tmp_path: Path) -> None:
     """An image with too many pixels is refused before it is decoded."""
     Image.new("1", (MAX_PIXELS // 1000 + 1, 1000)).save(tmp_path / "x.png")

@@ -114,6 +114,7 @@ def test_edgent_takes_the_deepest_exit_in_time() -> None:
     assert exits_taken == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_greedy_takes_the_least_predicted_cost() -> None:
     """Greedy takes the reachable candidate with the least predicted cost."""
     _, catalogue = cost_models()

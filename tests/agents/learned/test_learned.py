@@ -85,6 +85,7 @@ def test_weights_that_are_not_finite_get_no_decision(name: str, value: float) ->
         BundlePolicy(bundle).decide(make_observation(edge__backlog_s=0.1))
 
 
+@pytest.mark.slow
 def test_a_saved_policy_decides_as_before(tmp_path: Path) -> None:
     """Saving and loading a bundle changes no decision."""
     bundle = make_bundle(seed=2)

@@ -34,6 +34,7 @@ def _features(rng: np.random.Generator, num: int, candidates: int = 48) -> dict[
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("activation", ["tanh", "relu"])
 def test_numpy_and_torch_agree_on_every_score(activation: str) -> None:
     """Scores agree to float32 accuracy, and so does the best candidate unless two scores differ only by rounding."""
@@ -69,6 +70,7 @@ def test_an_untrained_scorer_ranks_by_prior_cost() -> None:
     np.testing.assert_allclose(logits, -3.0 * np.sqrt(features["candidates"][:, :, 4]), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_weights_mean_the_same_under_any_standardisation() -> None:
     """A scorer that was fitted to other inputs scores as the one whose weights it loads."""
     features = {name: torch.as_tensor(array) for name, array in _features(np.random.default_rng(4), 200).items()}

@@ -40,6 +40,7 @@ def test_greedy_is_far_from_the_optimum() -> None:
     assert mean_cost(greedy) > 1.5 * mean_cost(best_policy())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [_ppo, _dqn], ids=["ppo", "dqn"])
 def test_an_untrained_agent_is_greedy(make) -> None:  # type: ignore[no-untyped-def]
     """An untrained agent takes the candidate with the least cost for the current request."""

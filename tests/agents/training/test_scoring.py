@@ -19,6 +19,8 @@ from drlctl.envs.offload import FeatureDict
 from tests.agents import shared_queue
 from tests.agents.shared_queue import BACKLOGS, PRIOR_INDEX, SharedQueue
 
+pytestmark = pytest.mark.slow
+
 MakeAgent = Callable[[], BaseAlgorithm]
 
 
@@ -46,7 +48,6 @@ def make(request: pytest.FixtureRequest) -> MakeAgent:
     return maker
 
 
-@pytest.mark.slow
 def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> None:
     """Saving and loading an agent changes neither its network nor its decisions."""
     agent = make()
@@ -69,7 +70,6 @@ def test_masked_candidates_are_never_taken(make: MakeAgent) -> None:
         assert (features["mask"][np.arange(len(BACKLOGS)), actions] == 1).all()
 
 
-@pytest.mark.slow
 def test_exploring_tries_every_allowed_candidate() -> None:
     """DQN's softmax exploration takes every allowed candidate at some time."""
     agent = _dqn()

@@ -77,6 +77,7 @@ def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
     assert decided <= set(cost_models()[1].decisions)
 
 
+@pytest.mark.slow
 def test_the_curve_is_on_disk_as_it_was_reported(run: Run) -> None:
     """The curve is the same on disk and in the result, and `progress` is called for each point."""
     lines = (run.folder / CURVE_NAME).read_bytes().splitlines()
@@ -90,6 +91,7 @@ def _held_out() -> HeldOut:
     return HeldOut(scenario, make_profile(scenario), cost_models()[1].decisions, 4)
 
 
+@pytest.mark.slow
 def test_training_starts_as_the_generalist(run: Run) -> None:
     """The first evaluation's cost is the generalist's."""
     held_out = _held_out()
@@ -130,6 +132,7 @@ def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
         _train(tmp_path, start=_poor_weights(state_size=3))
 
 
+@pytest.mark.slow
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
@@ -187,6 +190,7 @@ def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
 
 
+@pytest.mark.slow
 def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> None:
     """A run is resumed if its checkpoint names a module that does not exist.  A damaged checkpoint is a typed error."""
     shutil.copytree(run.folder, tmp_path, dirs_exist_ok=True)
@@ -203,6 +207,7 @@ def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> Non
         _train(tmp_path, run.algo, resume=True)
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_not_trained_again(run: Run) -> None:
     """Resuming a finished run returns its result."""
     again = _train(run.folder, run.algo, resume=True)
@@ -210,6 +215,7 @@ def test_a_finished_run_is_not_trained_again(run: Run) -> None:
     assert again.curve == run.result.curve
 
 
+@pytest.mark.slow
 def test_resuming_for_another_catalogue_is_refused(run: Run) -> None:
     """A run folder cannot be resumed with other candidates."""
     with pytest.raises(InvalidBundle, match="catalogue"):

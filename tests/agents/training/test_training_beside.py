@@ -67,6 +67,7 @@ def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     assert bundle.manifest.scores["learned"] <= bundle.manifest.scores["queue-price"] + 1e-12
 
 
+@pytest.mark.slow
 def test_the_policy_decides_a_tau_when_one_is_due(folder: Path) -> None:
     """The learned policy decides a tau exactly when an observation asks for one."""
     policy, system = BundlePolicy(load_bundle(folder / BUNDLE_NAME)), EventSystem(*scenario_and_profile())
@@ -80,6 +81,7 @@ def test_the_policy_decides_a_tau_when_one_is_due(folder: Path) -> None:
     assert with_tau > 1
 
 
+@pytest.mark.slow
 def test_another_action_set_is_refused(folder: Path) -> None:
     """A bundle is refused for a scenario with other values of tau, or without a job."""
     bundle = load_bundle(folder / BUNDLE_NAME)
@@ -90,6 +92,7 @@ def test_another_action_set_is_refused(folder: Path) -> None:
         bundle.check_taus(msgspec.structs.replace(BESIDE, taus=(1, 5)).traits)
 
 
+@pytest.mark.slow
 def test_a_tau_network_needs_a_job(folder: Path, tmp_path: Path) -> None:
     """A bundle must have a tau network if and only if its cost model has a job."""
     bundle = load_bundle(folder / BUNDLE_NAME)
@@ -105,6 +108,7 @@ def save_at(bundle: Bundle, path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
     """The phases for requests and for tau form one curve, and a run can be resumed after either of them."""
     curve = [msgspec.json.decode(line, type=CurvePoint).timesteps for line in (folder / "curve.jsonl").read_text().splitlines()]

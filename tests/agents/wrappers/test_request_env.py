@@ -55,6 +55,7 @@ def test_shaping_moves_rewards_but_keeps_their_sum() -> None:
     assert not np.allclose(shaped, plain)
 
 
+@pytest.mark.slow
 def test_usual_cost_and_scale_are_a_change_of_units() -> None:
     """Scaled rewards are (usual_cost - cost) * scale for each request."""
     plain, _ = _run_episodes(_env(shaping=False))

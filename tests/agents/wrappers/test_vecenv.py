@@ -40,6 +40,7 @@ def _episode(env: SB3VecEnv) -> tuple[np.ndarray, list[list[dict[str, Any]]]]:
     return np.array([step[1] for step in steps]), [step[3] for step in steps]
 
 
+@pytest.mark.slow
 def test_infos_have_what_the_rewards_consist_of() -> None:
     """Each request has one outcome, and the terms sum to the rewards of an episode, which shaping does not change."""
     rewards, infos = _episode(_make(details=True, reward_scale=2.0))
@@ -52,6 +53,7 @@ def test_infos_have_what_the_rewards_consist_of() -> None:
     assert infos[0][0]["raw"]["deadline_s"] > 0
 
 
+@pytest.mark.slow
 def test_an_episode_ends_as_stable_baselines_expects() -> None:
     """The last info has the last observation of the ended episode, and the others are empty."""
     env = _make()
@@ -89,6 +91,7 @@ def test_observations_and_rewards_of_ones_own() -> None:
     assert set(np.round(rewards.sum(axis=0), 4) % 3.0) == {0.0}
 
 
+@pytest.mark.slow
 def test_masks_and_attributes() -> None:
     """One mask for each environment, as MaskablePPO asks for them, and the attributes of the innermost environment."""
     env = _make()

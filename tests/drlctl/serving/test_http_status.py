@@ -87,6 +87,7 @@ def test_local_pages_of_a_node_with_default_keys_need_the_token(tmp_path: Path, 
     assert _pages("127.0.0.1:0", "tcp://0.0.0.0:7000", None, None, False).keys == tmp_path
 
 
+@pytest.mark.slow
 def test_pages_without_a_token_refuse_foreign_host_names() -> None:
     """A stranger's name may resolve to this host.  Health checks, and pages with a token, answer under every name."""
     own = ("localhost:80", "LOCALHOST", "127.0.0.1:80", "[::1]:80", "192.0.2.1", socket.gethostname())
@@ -129,11 +130,12 @@ def test_https(certificate: Path, tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_certificate", [False, True])
 def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool) -> None:
     """However many there are.  Each new connection ends the oldest, also one that has not finished its TLS handshake."""
-    monkeypatch.setattr(http_status, "MAX_CONNECTIONS", 10)
     with contextlib.ExitStack() as stack, serving(certificate=certificate if with_certificate else None) as pages:
+        monkeypatch.setattr(http_status, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
         host, port = pages.address.rpartition("/")[2].split(":")
         silent = [stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S)) for _ in range(30)]
         silent[-1].sendall(b"GET /sta")

@@ -53,6 +53,7 @@ def served_device() -> Machine:
     return device
 
 
+@pytest.mark.slow
 def test_ended_requests_count_by_result_decision_and_latency() -> None:
     """Each request counts once."""
     found = samples(health_of(served_device()))

@@ -32,6 +32,7 @@ def systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
         yield listener
 
 
+@pytest.mark.slow
 def test_notifications_follow_the_health(systemd: socket.socket) -> None:
     """Nothing before the process is ready, and nothing while its loop hangs."""
     answers = iter([True, False, False, True])

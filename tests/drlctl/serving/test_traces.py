@@ -91,6 +91,7 @@ def test_failed_and_slow_requests_are_sent_but_not_absurd_ones(receiver: Receive
     assert {attribute(span, "drlctl.request_id").int_value: span.status.message for _, span in spans} == {4: "the queue is full", 3: ""}
 
 
+@pytest.mark.slow
 def test_a_receiver_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     with contextlib.closing(Traces("http://127.0.0.1:1", "kitchen", 5)) as traces:
         traces.add(Outcome(request_id=1, status="ok"))

@@ -18,6 +18,8 @@ model = "digits-cnn"
 [topology]
 telemetry_period_s = 0.05
 decision_budget_s = 2.0
+[techniques]
+picture_codecs = []
 [workload]
 deadline_s = 3.0
 rate_per_s = 40.0
@@ -37,7 +39,7 @@ LIMIT_S = 300.0
 
 @pytest.fixture
 def scenario_path(tmp_path: Path) -> Path:
-    """A scenario that takes seconds, without emulation, and with long deadlines for busy hosts."""
+    """A scenario that takes seconds, without emulation or codecs to measure, and with long deadlines for busy hosts."""
     (tmp_path / "small.toml").write_text(SCENARIO)
     return tmp_path / "small.toml"
 

@@ -9,6 +9,7 @@ import pytest
 from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
+    _chosen,
     always_included,
     build_catalogue,
     catalogued,
@@ -59,6 +60,7 @@ def test_coverage_against_brute_force(catalogue: CostModel) -> None:
         assert brute_force_regret(MODEL, catalogue.decisions, 10_000, seed=777, priced=priced).mean() <= 0.005
 
 
+@pytest.mark.slow
 def test_reported_regret_is_brute_forces(catalogue: CostModel) -> None:
     """`regret` agrees with the brute-force computation."""
     chosen = catalogue.decisions[:6]
@@ -79,6 +81,7 @@ def test_always_included_and_within_the_limit(limit: int) -> None:
         assert Decision(model=MODEL.model, variant="fp32", cuts=cuts, exit=exit) in decisions
 
 
+@pytest.mark.slow
 def test_more_members_lose_less() -> None:
     """Mean regret falls as the limit rises."""
     catalogues = [build_catalogue(MODEL, limit=limit, samples=2000) for limit in (5, 6, 7, 8, 16)]
@@ -103,8 +106,10 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     assert lazy == set(chosen)
 
 
+@pytest.mark.slow
 def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> None:
     """The same arguments give the same catalogue and digest."""
+    _chosen.cache_clear()
     again = build_catalogue(MODEL)
     assert again == catalogue
     assert decisions_digest(again.decisions) == decisions_digest(catalogue.decisions)

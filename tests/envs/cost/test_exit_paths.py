@@ -91,6 +91,7 @@ def test_a_lossless_codec_keeps_answers(scenario: Scenario) -> None:
     assert (right_answers(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
 
 
+@pytest.mark.slow
 def test_predictions_are_means_over_exit_paths(model: CostModel) -> None:
     """Predictions for an early-exit decision are the weighted means over its exit paths."""
     raw = RawState.from_observations(

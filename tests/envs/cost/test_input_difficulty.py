@@ -135,6 +135,7 @@ def test_errors_are_adjusted_for_each_exit_path() -> None:
     np.testing.assert_allclose(whole.cost, np.concatenate([block.cost for block in blocks]), atol=1e-12)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.lists(SHARES, min_size=4, max_size=4))
 def test_features_stay_within_their_bounds(predicted: list[float]) -> None:

@@ -76,6 +76,7 @@ def file_model(profile: Profile) -> CostModel:
     return build_cost_model(profile, msgspec.structs.replace(make_fixed_scenario(), techniques=FILE_TECHNIQUES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_bytes", [500, 21_000, 90_000])
 def test_a_prediction_is_that_for_files_of_this_size(num_bytes: int) -> None:
     """The prediction for a file equals that of a cost model whose files all have its size."""
@@ -370,6 +371,7 @@ RISING = ("device__backlog_s", "edge__backlog_s", "cloud__backlog_s", "uplink__o
 FALLING = ("uplink__rate_bytes_per_s", "wan__rate_bytes_per_s")
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(state=states, name=st.sampled_from(RISING + FALLING), factor=st.floats(1, 100))
 def test_latency_is_monotonic(state: dict[str, Any], name: str, factor: float) -> None:

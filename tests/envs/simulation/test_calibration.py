@@ -38,6 +38,7 @@ class Host:
         """Does nothing."""
 
 
+@pytest.mark.slow
 def test_a_quiet_host_s_overheads_are_found_at_once() -> None:
     """One episode on a quiet host gives the overheads."""
     host = Host(QUIET)
@@ -63,6 +64,7 @@ def test_a_stalled_host_is_measured_again() -> None:
     assert host.num_played == 2
 
 
+@pytest.mark.slow
 def test_without_repetitions_there_is_one_attempt() -> None:
     """With `max_repeats = 0`, calibration fails after one disturbed episode."""
     scenario = make_scenario()

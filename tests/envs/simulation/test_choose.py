@@ -78,6 +78,7 @@ def test_radio_states_do_not_need_events() -> None:
     assert simulator_class(msgspec.structs.replace(scenario, topology=topology)) is VectorSim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [0, 1])
 def test_energy_is_predicted_as_it_is_charged(cut: int) -> None:
     """Predicted energy equals the charged energy, even if the deadline passes during sending."""

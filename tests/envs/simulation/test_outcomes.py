@@ -54,6 +54,7 @@ def outcomes(system: EventSystem) -> tuple[Outcome, ...]:
     return system.replay(SEED, any_decisions(system))
 
 
+@pytest.mark.slow
 def test_breakdowns_tile_the_latency(outcomes: tuple[Outcome, ...]) -> None:
     """The parts of a breakdown are at least 0 and sum to the latency, also for failed requests."""
     assert {outcome.status for outcome in outcomes} == {"ok", "deadline", "overload"}
@@ -74,6 +75,7 @@ def test_outcomes_come_in_the_order_they_end(system: EventSystem, outcomes: tupl
     assert all(later >= earlier - 1e-9 for earlier, later in itertools.pairwise(ends))
 
 
+@pytest.mark.slow
 def test_a_full_device_refuses_by_itself() -> None:
     """With too many requests in flight, a new one fails at once, without observation or decision."""
     system = EventSystem(priced(max_in_flight=2), make_profile())
@@ -145,6 +147,7 @@ def test_rounding_errors_do_not_charge_memory(compute_s: float, used_bytes: int)
     assert used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0), codec_s=(0.0, 0.001, 0.0))) == used_bytes + 7
 
 
+@pytest.mark.slow
 def test_interrupted_encoding_counts_as_compute() -> None:
     """Encoding time counts as compute if the deadline interrupts it, as on a live device."""
     scenario = without_admission(msgspec.structs.replace(priced(), techniques=TECHNIQUES))

@@ -76,6 +76,7 @@ def test_other_folders_are_not_runs(tmp_path: Path) -> None:
         open_run(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", shipped_scenarios())
 def test_shipped_scenarios_survive_the_copy(name: str, tmp_path: Path) -> None:
     """The saved scenario.toml equals the scenario."""

@@ -51,6 +51,7 @@ class Host:
                 self._waiting.append(instruction)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Errors are handled (`NodeMachine.on_fault`), but each is a fault in the program."""

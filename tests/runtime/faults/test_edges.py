@@ -87,6 +87,7 @@ class Edges(Network):
         self.processes[name].receive("down", b"operator", Redirect(request_id=0, target=target))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["move", "stop", "kill", "cut"])
 def test_no_request_fails_when_the_edge_goes(how: str) -> None:
     """After a move or a stop, the old edge answers what it has. Its second address does not count as another edge."""
@@ -179,6 +180,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
     assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 2
 
 
+@pytest.mark.slow
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):

@@ -36,6 +36,7 @@ def test_requests_survive_the_death_of_a_tier(victim: str) -> None:
         assert failures_with_a_kill(seed, victim, TIMEOUT_S + 0.6) == [], seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [EDGE, CLOUD])
 def test_only_requests_under_way_miss_a_short_deadline(victim: str) -> None:
     """They wait for the dead tier until its timeout.  Later requests avoid it at once."""

@@ -57,6 +57,7 @@ def simulate(seed: int) -> Network:
     return network
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [seed * 25 for seed in seeds(8)])
 def test_every_request_is_answered_once_and_in_time(first: int) -> None:
     """Requests are lost only with the device itself. Afterwards, edge and cloud compute again."""

@@ -27,6 +27,7 @@ def goodput_per_s(seed: int, given: Decision, rate_per_s: float) -> float:
     return sum(ended[0][1].status == "ok" for ended in network.outcomes.values()) / LASTS_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("given", "num_nodes"), [(decision((3, 3), 1), 1), (decision((0, 3), 1), 2)], ids=["device", "edges"])
 @pytest.mark.parametrize("load", [3.0, 5.0])
 def test_goodput_under_overload(given: Decision, num_nodes: int, load: float) -> None:

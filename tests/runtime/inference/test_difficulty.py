@@ -43,6 +43,7 @@ def made_up_predictor(num: int, seed: int, slope: float, card: DifficultyCard = 
     return DifficultyPredictor(card=card, models=(fit_exit(*made_up(num, seed, slope)).model,))
 
 
+@pytest.mark.slow
 def test_what_can_be_learnt_is_learnt_and_calibrated() -> None:
     """On new samples, predictions rank errors well, are calibrated, and are better than the base rate."""
     fitted = fit_exit(*made_up(1500, 0, 3.0))
@@ -55,6 +56,7 @@ def test_what_can_be_learnt_is_learnt_and_calibrated() -> None:
     assert wrong[middle].mean() == pytest.approx(0.6, abs=0.1)
 
 
+@pytest.mark.slow
 def test_cross_validated_predictions_are_not_too_good() -> None:
     """Cross-validated predictions are as accurate as those for new samples."""
     features, wrong = made_up(600, 0, 1.5)
@@ -76,6 +78,7 @@ def test_what_is_chance_is_not_predicted(seed: int) -> None:
     assert fitted.base_log_odds == fitted.model.bias
 
 
+@pytest.mark.slow
 def test_a_handful_of_errors_teaches_nothing() -> None:
     """With fewer than ten errors, the exit is not predicted."""
     features = np.random.default_rng(0).normal(size=(300, 71))

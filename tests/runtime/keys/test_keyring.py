@@ -21,6 +21,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "keys"
 
 
+@pytest.mark.slow
 def test_a_running_process_notices_changes(folder: Path) -> None:
     """An allowed key has its roles, a revoked one has none, and is known as revoked."""
     ring = Keyring(folder)

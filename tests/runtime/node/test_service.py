@@ -60,6 +60,7 @@ def test_wrong_answers_are_not_stored(changes: dict[str, object]) -> None:
     assert not cache().adopt(answer(1, **changes), 0.0)
 
 
+@pytest.mark.slow
 def test_a_damaged_page_causes_one_kind_of_error() -> None:
     page, rng, target, num_refused = write_page([answer(1), answer(2)])[0].tobytes(), random.Random(0), cache(), 0
     for _ in range(3000):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from drlctl.runtime.profiling.inspection import measure_lookup_s, measure_payload_lookup_s, measure_thumbnail_s
 
@@ -19,6 +20,7 @@ def test_what_is_no_picture_has_no_thumbnail() -> None:
     assert measure_thumbnail_s(np.zeros((3, 7), dtype=np.float32), 32, 1.0) == 0
 
 
+@pytest.mark.slow
 def test_larger_payloads_take_longer() -> None:
     """The time consists of a fixed part and a part per byte."""
     fixed_s, per_byte_s = measure_payload_lookup_s(1.0)

@@ -13,6 +13,7 @@ from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["root", "client"])
 def test_a_network_that_no_message_can_carry_is_refused_at_the_start(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node refuses it before the first round."""

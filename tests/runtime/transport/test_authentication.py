@@ -56,6 +56,7 @@ def arrives(dealer: Dealer, router: Router, limit_s: float) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unknown key, no key, and a server with another key than expected give no connection."""
     with connected(folders["friend"], router.address) as friend:
@@ -88,6 +89,7 @@ def test_large_frames_arrive_in_both_directions(folders: dict[str, Path], router
         assert list(map(bytes, friend.recv())) == frames
 
 
+@pytest.mark.slow
 def test_revocation_ends_connections(folders: dict[str, Path], router: Router) -> None:
     """On the server, also for a client that is silent."""
     with connected(folders["friend"], router.address) as friend:
@@ -97,6 +99,7 @@ def test_revocation_ends_connections(folders: dict[str, Path], router: Router) -
         assert not arrives(friend, router, SHORT_S)
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(folders: dict[str, Path], router: Router) -> None:
     """Nodes need no restart, neither before they were allowed nor after a revocation."""
     with connected(folders["stranger"], router.address) as client:
@@ -109,6 +112,7 @@ def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(folders: dict[str
             assert router.recv() is None, "its last questions are dropped"
 
 
+@pytest.mark.slow
 def test_a_client_leaves_a_server_whose_key_it_revokes(folders: dict[str, Path], router: Router) -> None:
     """So a device stops to obey its controller."""
     allow(folders["friend"], "server", Keyring(folders["server"]).own.public, ("controller",))
@@ -118,6 +122,7 @@ def test_a_client_leaves_a_server_whose_key_it_revokes(folders: dict[str, Path],
         wait_until(lambda: not friend.send([b"question"]), "the end of the connection")
 
 
+@pytest.mark.slow
 def test_errors_leave_no_socket_open(folders: dict[str, Path], router: Router) -> None:
     """Otherwise the context would never close."""
     with Context(str(folders["friend"])) as context:

@@ -90,6 +90,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "HEARTBEAT_TIMEOUT_MS", 800)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
 def test_a_forgotten_connection_is_replaced(context: Context) -> None:
     """If a network drops a connection silently, a new one replaces it."""
@@ -100,6 +101,7 @@ def test_a_forgotten_connection_is_replaced(context: Context) -> None:
         assert delivered(dealer, router, [b"after"])[1] == [b"after"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
 def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """A long transfer does not count as a lost connection, in either direction."""
@@ -118,6 +120,7 @@ def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatc
         assert forwarder.num_connections == 1
 
 
+@pytest.mark.slow
 def test_frames_of_every_size_arrive_as_they_were_sent(context: Context) -> None:
     """Frames of any size arrive unchanged."""
     sizes = [0, 1, PART_BYTES - 1, PART_BYTES, 0, PART_BYTES + 1, 2 * PART_BYTES, 3 * PART_BYTES - 1, 0, 2 * PART_BYTES]

@@ -195,6 +195,7 @@ def test_every_message_has_a_case() -> None:
     assert {type(message) for message, _ in CASES} == set(Message.__args__)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("message", "tensors"), CASES, ids=lambda value: type(value).__name__)
 def test_round_trip(message: Message, tensors: list[np.ndarray]) -> None:
     """A message and its tensors survive encoding and decoding."""
@@ -205,6 +206,7 @@ def test_round_trip(message: Message, tensors: list[np.ndarray]) -> None:
         assert got.dtype == expected.dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("message", "tensors"), CASES, ids=lambda value: type(value).__name__)
 def test_truncation_is_malformed(message: Message, tensors: list[np.ndarray]) -> None:
     """A truncated header, and missing or additional frames, are malformed."""

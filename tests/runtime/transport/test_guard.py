@@ -85,6 +85,7 @@ def test_a_message_of_many_frames_closes_its_connection(context: Context) -> Non
         asks(honest, router)
 
 
+@pytest.mark.slow
 def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that asks keeps its connection, whatever number of others connect."""
     monkeypatch.setattr(guard, "_free_files", lambda: 5)

@@ -70,6 +70,7 @@ def test_the_generalist_explains_its_decisions() -> None:
     assert best.preference > max(other.preference for other in others)
 
 
+@pytest.mark.slow
 def test_every_address_of_the_page_needs_the_token() -> None:
     routes = page_routes(supervised()[0], lambda: False)
     with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=routes)) as http:

@@ -39,6 +39,7 @@ def test_an_option_without_effect_is_refused(run_here: RunHere, tmp_path: Path, 
     assert message in " ".join(ran.stderr.split())
 
 
+@pytest.mark.slow
 def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: Path) -> None:
     """Whether an option applies depends on the scenario and the other options together."""
     (tmp_path / "halves.toml").write_text(SPLIT)
@@ -51,6 +52,7 @@ def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: 
         assert message in " ".join(ran.stderr.split())
 
 
+@pytest.mark.slow
 def test_a_distillation_share_of_zero_is_refused(run_here: RunHere, tmp_path: Path) -> None:
     """It is refused as out of range."""
     ran = run_here("fit", "calm", "--set=fit.data.root_fraction=0.2", "--set=fit.transfer.distil.share=0", cwd=tmp_path)

@@ -24,6 +24,7 @@ rows = [{ name = "device", own = true, decision = { cuts = [1, 1] } }]
 """
 
 
+@pytest.mark.slow
 def test_a_profile_from_a_table(run_here: RunHere, tmp_path: Path) -> None:
     (tmp_path / "net.csv").write_text(TABLE, encoding="utf-8")
     done = run_here("profile", "--from", "net.csv", "--model", "phone", cwd=tmp_path)

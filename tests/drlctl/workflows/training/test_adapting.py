@@ -80,6 +80,7 @@ def test_the_simulated_edge_reports_the_load_that_the_real_one_did(tmp_path: Pat
     assert np.mean(seen[10:]) == pytest.approx(load, rel=0.1)
 
 
+@pytest.mark.slow
 def test_updates_are_due_after_lasting_drift_with_growing_pauses(tmp_path: Path) -> None:
     (one,) = record(tmp_path, 1)
 

@@ -60,6 +60,7 @@ def test_settings_are_checked() -> None:
             _config("ppo", change)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_a_study_goes_on_where_it_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first trial has the given settings, fixed ones stay, and later trials are added to the same study."""

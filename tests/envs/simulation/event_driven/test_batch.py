@@ -72,6 +72,7 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
     assert not np.array_equal(rewards(SEEDS), rewards((8, 9)))
 
 
+@pytest.mark.slow
 def test_pending_costs_are_a_potential() -> None:
     """The pending cost is positive while requests are unfinished, and 0 before and after an episode."""
     sim = made()
@@ -85,6 +86,7 @@ def test_pending_costs_are_a_potential() -> None:
     assert (pending[-1] == 0).all()
 
 
+@pytest.mark.slow
 def test_errors_may_be_expectations() -> None:
     """With `expected_error`, an answer costs its exit's average error."""
     costs = []

@@ -55,11 +55,13 @@ def test_the_breakdown_has_the_transfer_between_edges(outcomes: list[Outcome]) -
             assert outcome.handover_bytes == (0, 0) or outcome.breakdown.handover_s > 0
 
 
+@pytest.mark.slow
 def test_nothing_is_offloaded_below_the_margin() -> None:
     """Nothing is offloaded if the gain is below the margin."""
     assert not any(outcome.handed_over for outcome in outcomes_with(flooded(2, margin_s=60.0), EDGE_ONLY))
 
 
+@pytest.mark.slow
 def test_an_edge_caches_its_neighbours_results() -> None:
     """The device's edge caches results that its neighbour computed."""
     scenario = flooded(3)

@@ -51,6 +51,7 @@ def test_batches_take_what_the_profile_says() -> None:
         assert outcome.breakdown.compute_s[1] == pytest.approx(affine_batch_s(alone_s(), FRACTION, outcome.batch[1]))
 
 
+@pytest.mark.slow
 def test_batching_reduces_latency_under_load() -> None:
     """Batching reduces latency on an overloaded edge."""
     plain = wide(steady(1.3 / alone_s()))
@@ -102,6 +103,7 @@ def test_quotas_refuse_the_rest() -> None:
     assert all("exceeds its rate" in outcome.message for outcome in refused)
 
 
+@pytest.mark.slow
 def test_admission_refuses_what_would_be_late() -> None:
     """Admission control refuses requests that would miss their deadline, and others succeed more often."""
     overloaded = wide(steady(1.6 / alone_s()))

@@ -26,6 +26,7 @@ def flawless(profile: Profile) -> Profile:
     return msgspec.structs.replace(profile, variants=variants)
 
 
+@pytest.mark.slow
 def test_noisy_versions_of_a_picture_share_its_answer() -> None:
     """With a distance bound, noisy versions of an image reuse its answer."""
     scenario = steady(10.0, num_requests=NUM, **NOISY)

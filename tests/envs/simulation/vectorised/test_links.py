@@ -16,6 +16,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_traces_equal_the_runtimes(name: str) -> None:
     """Bytes by time and time by bytes equal those of `runtime.transport.links.RateTrace`, also when a trace repeats."""

@@ -77,6 +77,7 @@ def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) ->
         assert TRAINING_TERM in policy.cost_terms
 
 
+@pytest.mark.slow
 def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> None:
     """The mean number of local steps follows the rule, and shorter rounds give more of them."""
     jobs = {name: policy.job for name, policy in results[0].policies.items()}
@@ -89,6 +90,7 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
     assert fast.rounds_mean > own.rounds_mean
 
 
+@pytest.mark.slow
 def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
     """The best objective is first.  It is minus the mean cost of an episode."""
     summary, records = results
@@ -103,6 +105,7 @@ def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> N
     assert "local steps per round" in text.getvalue()
 
 
+@pytest.mark.slow
 def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> None:
     """Replayed episodes follow the same rule for tau."""
     for record in results[1]:

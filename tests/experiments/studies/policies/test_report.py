@@ -97,6 +97,7 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
     assert "default-src 'none'" in text
 
 
+@pytest.mark.slow
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
     """PNG, PDF and SVG, one column wide, with embedded fonts; the PNG is in the page."""
     names = {plot.name for plot in all_plots(PlotData(summary=load_summary(reported.summary), records=()))}
@@ -112,6 +113,7 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
     assert Page(reported.report.read_text()).tags.count("img") == len(names)
 
 
+@pytest.mark.slow
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
     """The cost is defined before the first result; what is emulated and modelled, the command and the files are named."""
     text = reported.report.read_text()
@@ -131,6 +133,7 @@ def test_the_cost_is_defined_by_the_scenario() -> None:
     assert len(every.split(" + ")) == len(TERMS)
 
 
+@pytest.mark.slow
 def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
     """The example of the last section gives the number it promises, computed from the file."""
     text = reported.report.read_text()
@@ -141,6 +144,7 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
     assert f"{sum(costs) / len(costs):.6g}" == match[2]
 
 
+@pytest.mark.slow
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
     data = PlotData(summary=load_summary(reported.summary), records=read_records(reported.records))

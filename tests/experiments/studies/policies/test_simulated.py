@@ -81,6 +81,7 @@ class Observing(Greedy):
         self.num_outcomes += 1
 
 
+@pytest.mark.slow
 def test_all_policies_run_in_the_same_simulator() -> None:
     """Copies of greedy that the vectorised simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
     scenario, profile = resolve("congested", None)
@@ -97,6 +98,7 @@ def test_all_policies_run_in_the_same_simulator() -> None:
     assert observing.num_outcomes == 30 * len(SEEDS)
 
 
+@pytest.mark.slow
 def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if the vectorised one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)

@@ -59,6 +59,7 @@ def test_the_simulator_agrees_with_itself(results: tuple[Summary, list[Record]])
     assert gap.same_winner is True
 
 
+@pytest.mark.slow
 def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record]]) -> None:
     """Every heuristic has a record of every request, with placement and prediction."""
     summary, records = results
@@ -70,6 +71,7 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
     assert all(record.predicted_latency_s is not None and record.example is not None for record in decided)
 
 
+@pytest.mark.slow
 def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Record]]) -> None:
     """The static heuristics use only their own tier."""
     for tier in ("device", "edge", "cloud"):
@@ -77,6 +79,7 @@ def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Recor
         assert [(share.placement, share.fraction) for share in shares] == [(tier, 1.0)]
 
 
+@pytest.mark.slow
 def test_latency_parts_tile_the_latency(results: tuple[Summary, list[Record]]) -> None:
     """The parts of each breakdown sum to the latency."""
     for record in results[1]:

@@ -43,6 +43,7 @@ def test_it_fits_a_screen(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "EMULATED: device, uplink." in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule_factor", "words"),
     [(1.25, "cheaper than all 10 other"), (1.0, "no clear difference to queue-price-tuned"), (0.8, "queue-price-tuned is clearly cheaper")],

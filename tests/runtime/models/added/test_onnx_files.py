@@ -79,6 +79,7 @@ def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
         engine.run("fp32", 0, 1, None, [np.zeros((1, 4, 16, 16), np.float32)])
 
 
+@pytest.mark.slow
 def test_lengths_travel_across_cuts(tmp_path: Path) -> None:
     """The shape of the input is needed at the end.  Measurements get it too, in place of random numbers."""
     body = f"size = Shape(in)  x = Reshape(in, rows)  {LAYERS}  e = MatMul(d, w)  y = Reshape(e, size)"
@@ -92,6 +93,7 @@ def test_lengths_travel_across_cuts(tmp_path: Path) -> None:
         assert engine.run("fp32", cut, engine.manifest.num_stages, 0, tensors)[0].shape == (1, 5, 3)
 
 
+@pytest.mark.slow
 def test_the_number_of_axes_can_vary_at_a_cut(tmp_path: Path) -> None:
     """Squeeze removes the axis of time if that has the length 1."""
     file = write(tmp_path, f"(float[1,T,3] in) => (float[3] y) {{ x = Squeeze(in)  {LAYERS}  y = MatMul(d, w) }}", w=EYE + 1)
@@ -101,6 +103,7 @@ def test_the_number_of_axes_can_vary_at_a_cut(tmp_path: Path) -> None:
         assert_like_file(engine, file, np.ones((1, length, 3), np.float32))
 
 
+@pytest.mark.slow
 def test_branches_read_tensors_from_before_a_cut(tmp_path: Path) -> None:
     """Both branches are right, also the one that no example took.  Requests are not batched, because they share the condition."""
     branches = "then_branch = yes () => (float[1,3] t) { t = Add(d, a) }, else_branch = no () => (float[1,3] e) { e = Neg(x) }"
@@ -113,6 +116,7 @@ def test_branches_read_tensors_from_before_a_cut(tmp_path: Path) -> None:
         assert_like_file(engine, file, np.full((1, 3), level, np.float32))
 
 
+@pytest.mark.slow
 def test_answers_have_as_many_rows_as_were_found(tmp_path: Path) -> None:
     """Also none."""
     file = write(tmp_path, f"(float[1,3] x) => (int64[2,N] y) {{ {LAYERS}  y = NonZero(d) }}", w=EYE)
@@ -122,6 +126,7 @@ def test_answers_have_as_many_rows_as_were_found(tmp_path: Path) -> None:
         assert_like_file(engine, file, row[None])
 
 
+@pytest.mark.slow
 def test_inputs_need_no_batch_axis(tmp_path: Path) -> None:
     """A vector of settings, a state and a scalar, as voice models have them."""
     body = f"{LAYERS}  e = Mul(d, scales)  f = MatMul(e, w)  y = Mul(f, rate)  next = Add(state, f)"
@@ -232,6 +237,7 @@ def test_a_cut_that_changes_the_answer_is_not_kept(segment: Any, tmp_path: Path,
     assert_like_file(engine, file, PICTURE)
 
 
+@pytest.mark.slow
 def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rewritten graph agrees with itself at every cut."""
     simplified = onnx_file.simplified
@@ -243,6 +249,7 @@ def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: 
     assert_like_file(engine, file, PICTURE)
 
 
+@pytest.mark.slow
 def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that fails is left out, with the reason."""
     monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.with_model(doubled(graph.model, "w")))

@@ -40,6 +40,7 @@ def prepared(settings: Any) -> np.ndarray:
     return ((pixels * settings.scale - settings.mean) / settings.std).transpose(2, 0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys"),
     [

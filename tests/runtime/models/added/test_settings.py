@@ -49,6 +49,7 @@ def test_the_network_sees_the_values_of_the_settings(options: dict[str, Any], se
         assert engine.manifest.origins[name] == ("option" if name in options else "assumed")
 
 
+@pytest.mark.slow
 def test_the_configuration_beside_a_file_is_used_after_the_options(tmp_path: Path) -> None:
     """It makes the model one for pictures, also without data."""
     (tmp_path / "preprocessor_config.json").write_text(json.dumps({"image_mean": [0.5] * 3, "image_std": [0.5] * 3, "size": 16}))
@@ -62,6 +63,7 @@ def test_the_configuration_beside_a_file_is_used_after_the_options(tmp_path: Pat
     ]
 
 
+@pytest.mark.slow
 def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> None:
     """The file is served, with a warning."""
     (tmp_path / "config.json").write_text(json.dumps({"architectures": ["ViTForImageClassification"], "id2label": {"0": "a", "1": "b"}}))
@@ -90,6 +92,7 @@ def test_an_option_without_effect_is_refused(options: dict[str, Any], tmp_path: 
         add(classifier(tmp_path), **PLAIN, **options)
 
 
+@pytest.mark.slow
 def test_the_makers_settings_follow_the_graph_and_the_options(tmp_path: Path) -> None:
     """A crop keeps its share in a smaller input, and each colour keeps its mean."""
     config = {"image_processor_type": "ConvNextImageProcessor", "size": 224, "image_mean": [0.1, 0.2, 0.3]}
@@ -98,12 +101,14 @@ def test_the_makers_settings_follow_the_graph_and_the_options(tmp_path: Path) ->
     assert (found["--resize"], found["--mean"]) == (("shorter side 18, before the crop", "assumed"), ("0.3,0.2,0.1", "assumed"))
 
 
+@pytest.mark.slow
 def test_channels_can_be_last_where_the_file_does_not_say(tmp_path: Path) -> None:
     """Then --input does."""
     engine = add(write(tmp_path, "(float[N,H,W,C] x) => (float[N,H,W,C] y) { y = Neg(x) }"), shape=(1, 16, 16, 3), **PLAIN)
     assert answers(engine, [RED])[0][0][0, 0, 0].tolist() == [-1, 0, 0]
 
 
+@pytest.mark.slow
 def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
     """Other values that are not finite are no answer."""
     manifest = add(classifier(tmp_path), **PLAIN).manifest
@@ -185,6 +190,7 @@ def test_keypoints_are_no_classes(tmp_path: Path) -> None:
     assert add(write(tmp_path, text, **weights), **PLAIN).manifest.answer == "tensors"
 
 
+@pytest.mark.slow
 def test_a_detector_needs_a_name_for_each_class(tmp_path: Path) -> None:
     """A list without the background would shift every name."""
     body = f"{COLOURS}  z = Unsqueeze(rgb, first)  scores = Softmax(z)  boxes = MatMul(z, w)"
@@ -196,6 +202,7 @@ def test_a_detector_needs_a_name_for_each_class(tmp_path: Path) -> None:
     assert (found["--boxes"], found["--fit"]) == (("ssd", "assumed"), ("stretch: the whole picture", "assumed"))
 
 
+@pytest.mark.slow
 def test_numbered_folders_are_the_outputs_with_these_numbers(tmp_path: Path) -> None:
     """As text, 10 would come before 2."""
     levels = np.arange(12, dtype=np.float32) * 20 / 255
@@ -205,6 +212,7 @@ def test_numbered_folders_are_the_outputs_with_these_numbers(tmp_path: Path) -> 
     assert (manifest.variants["fp32"].accuracy["test"], manifest.warnings) == ((1.0,), ())
 
 
+@pytest.mark.slow
 def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
     """ImageNet has two cranes.  Without such a folder, they do no harm."""
     pictures = paint(tmp_path, crane="blue", frog="lime")
@@ -213,6 +221,7 @@ def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
     assert add(classifier(tmp_path), unlabelled=pictures, classes=("crane", "frog", "crane")).manifest.answer == "class"
 
 
+@pytest.mark.slow
 def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
     """It names the likely causes.  Here, another order of the classes would explain every answer."""
     pictures = paint(tmp_path, blue="blue", green="lime", red="red")

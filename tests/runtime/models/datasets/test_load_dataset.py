@@ -30,6 +30,7 @@ def numbers(examples: Examples) -> list[int]:
     return (values[:, 0] * 256 + values[:, 1]).tolist()
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.integers(2, 5), st.integers(20, 60), st.integers(0, 2**32 - 1))
 def test_splits_are_disjoint_whole_and_stratified(num_classes: int, each: int, seed: int) -> None:

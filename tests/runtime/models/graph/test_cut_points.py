@@ -159,6 +159,7 @@ def test_what_must_be_there_is_there_or_refused() -> None:
         choose_cuts(found, 1)
 
 
+@pytest.mark.slow
 def test_a_hundred_blocks() -> None:
     """A deep network gets eight stages with similar FLOPs."""
     found = find_cuts(chain_of_blocks(100, (25, 50)).graph)

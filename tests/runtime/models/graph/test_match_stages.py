@@ -52,6 +52,7 @@ def test_other_widths_are_alike(reference: StagedGraph) -> None:
     assert [spec.shape[1] for spec in stage_like(wide, reference).specs(1)] == [8] * len(reference.cuts[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ops", [(), ("Neg",), ("Neg", "Tanh", "Abs")])
 def test_a_prefix_joins_the_first_stage(reference: StagedGraph, ops: tuple[str, ...]) -> None:
     """Additional operators after the input become part of the first stage."""

@@ -63,6 +63,7 @@ def skip_graph(request: pytest.FixtureRequest) -> StagedGraph:
     return graph if request.param == "fp32" else int8(graph, calibration)
 
 
+@pytest.mark.slow
 def test_skip_connection_splits_transparently(skip_graph: StagedGraph) -> None:
     """For every pair of cuts, the three parts compute the same as the whole."""
     image = np.random.default_rng(1).integers(0, 256, SHAPE).astype(np.uint8)

@@ -64,6 +64,7 @@ def test_detached_segments_are_small(graph: StagedGraph) -> None:
     assert whole - small > 0.95 * sum(arrays[name].nbytes for name in inside)
 
 
+@pytest.mark.slow
 def test_quantised_stages_split_transparently() -> None:
     """In int8, the parts of each cut compute exactly the same as the whole."""
     graph = quantised()

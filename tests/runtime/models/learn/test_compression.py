@@ -69,6 +69,7 @@ def test_pixels_become_shares_of_white() -> None:
     torch.testing.assert_close(PixelInput(nn.Identity())(torch.tensor([0, 51, 255], dtype=torch.uint8)), torch.tensor([0.0, 0.2, 1.0]))
 
 
+@pytest.mark.slow
 def test_networks_of_one_size_cannot_be_scaled_down(trained: TrainedNetwork) -> None:
     """Networks with a fixed input size are refused."""
 

@@ -26,6 +26,7 @@ def pictures() -> torch.Tensor:
     return torch.randint(0, 256, (5, 1, 12, 12), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 3])
 def test_last_exit_is_the_network(at: int) -> None:
     """The last exit gives the logits of the original network."""

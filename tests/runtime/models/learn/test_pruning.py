@@ -77,6 +77,7 @@ def test_widths_are_rounded_to_blocks() -> None:
     assert all(module.out_channels % 8 == 0 for module in smaller.modules() if isinstance(module, nn.Conv2d))
 
 
+@pytest.mark.slow
 def test_impossible_shares_are_refused() -> None:
     """A share that would remove a whole layer is refused."""
     with pytest.raises(InvalidConfig, match="increase flops_share"):

@@ -60,6 +60,7 @@ def test_seed_decides_and_the_callers_state_is_kept() -> None:
     assert not same(networks[0], networks[2])
 
 
+@pytest.mark.slow
 def test_exit_without_weight_is_not_trained() -> None:
     """An exit with weight 0 gets no gradient."""
     network = untrained()

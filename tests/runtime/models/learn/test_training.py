@@ -29,6 +29,7 @@ def splits() -> dict[str, Examples]:
     return load_splits(0)
 
 
+@pytest.mark.slow
 def test_splits_are_sized_stratified_and_disjoint(splits: dict[str, Examples]) -> None:
     """The splits have 1100, 337 and 360 different images with the same shares of classes."""
     assert {name: len(part.labels) for name, part in splits.items()} == {"train": 1100, "validation": 337, "test": 360}
@@ -49,6 +50,7 @@ def test_pictures_look_as_documented(splits: dict[str, Examples]) -> None:
     assert train.labels.dtype == np.int64
 
 
+@pytest.mark.slow
 def test_same_seed_same_split(splits: dict[str, Examples]) -> None:
     """Splits depend on the seed only."""
     np.testing.assert_array_equal(load_splits(0)["test"].images, splits["test"].images)

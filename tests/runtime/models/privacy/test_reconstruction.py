@@ -54,6 +54,7 @@ def test_any_shapes_of_tensors_are_taken(pictures: tuple[np.ndarray, np.ndarray]
     assert attack(own, unseen, [flat[0], own[:, :, ::2, ::2]], [flat[1], unseen[:, :, ::2, ::2]]) < 0.5
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_guesses(pictures: tuple[np.ndarray, np.ndarray]) -> None:
     """The same seed gives the same reconstructions."""
     own, unseen = (part[:64] for part in pictures)
@@ -61,6 +62,7 @@ def test_the_same_seed_gives_the_same_guesses(pictures: tuple[np.ndarray, np.nda
     np.testing.assert_array_equal(one, same)
 
 
+@pytest.mark.slow
 def test_a_linear_code_is_inverted_linearly(pictures: tuple[np.ndarray, np.ndarray]) -> None:
     """A linear mixture of pixels is inverted by ridge regression."""
     own, unseen = pictures

@@ -40,6 +40,7 @@ def resized(writer: GraphWriter) -> list[str]:
     return [writer.head(writer.add("Add", writer.add("Resize", writer.conv(pooled), "", "scales"), "x"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [chain, cascade, resized])
 def test_graphs_survive_in_half_precision(write: object) -> None:
     """The converted graph gives float32's results up to rounding, as a whole and split at any cut."""

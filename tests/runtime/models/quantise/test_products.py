@@ -78,11 +78,13 @@ def test_large_channel_does_not_take_the_precision_of_others(fp32: StagedGraph) 
     assert _error(quantise(fp32.model, examples(32, 1)), fp32.model) < 0.08
 
 
+@pytest.mark.slow
 def test_answers_stay_near_those_of_fp32(fp32: StagedGraph, quantised: StagedGraph) -> None:
     """Rounding the tensors at all cuts adds little."""
     assert _error(quantised.model, fp32.model) < 0.2
 
 
+@pytest.mark.slow
 def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> None:
     """The tensors at cuts are rounded in the whole network too."""
     whole = quantised.extract(0, quantised.num_stages, 0)
@@ -90,6 +92,7 @@ def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> N
         assert_splits_transparently(quantised, inputs, run(whole, inputs), rtol=0.0)
 
 
+@pytest.mark.slow
 def test_cuts_and_files_have_a_quarter_of_the_bytes(fp32: StagedGraph, quantised: StagedGraph) -> None:
     """Token ids and masks keep their type."""
     kinds = {"float32": "uint8", "int64": "int64"}
@@ -99,6 +102,7 @@ def test_cuts_and_files_have_a_quarter_of_the_bytes(fp32: StagedGraph, quantised
     assert weights[1] < 0.4 * weights[0]
 
 
+@pytest.mark.slow
 def test_products_run_in_integers(fp32: StagedGraph, quantised: StagedGraph, tmp_path: Path) -> None:
     """ONNX Runtime finds integer kernels for all layers but the last."""
     options = ort.SessionOptions()

@@ -46,6 +46,7 @@ def test_what_is_in_use_is_never_evicted() -> None:
     assert model_memory.admit([segment(1, 3, 1)], ()) == [segment(0, 1)]
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     options=st.lists(

@@ -434,6 +434,7 @@ def test_similar_hits_do_not_answer_unchanged_frames() -> None:
 # ---------------------------------------------------------------- random sequences
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(["", "a"]), st.sampled_from(["ok", "fail", "episode"])), max_size=25))
 def test_a_hit_is_always_the_answer_that_was_computed_for_that_input(steps: list[tuple[int, str, str]]) -> None:

@@ -89,6 +89,7 @@ def test_garbage_is_refused_or_read_never_worse(name: str, data: st.DataObject, 
     assert np.isfinite(read).all()
 
 
+@pytest.mark.slow
 @by_name
 @pytest.mark.parametrize(
     "bad", [np.array([1, np.nan], np.float32), np.array([1, np.inf], np.float32), np.ones(2), np.ones((1, 2), np.float32)]

@@ -18,6 +18,7 @@ def check_whole(partition: Partition, labels: np.ndarray) -> None:
     np.testing.assert_array_equal(np.sort(np.concatenate(partition)), np.arange(labels.size))
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     labels=st.lists(st.integers(0, 6), min_size=1, max_size=80),

@@ -163,6 +163,7 @@ def test_a_client_without_examples_has_no_place() -> None:
     assert rounds.joined == ("b",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["federated", "gossip", "local"])
 @pytest.mark.parametrize("value", BAD)
 def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: float) -> None:

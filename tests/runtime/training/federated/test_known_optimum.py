@@ -58,6 +58,7 @@ def test_weighted_aggregators_reach_the_optimum(name: str, num_rounds: int, tole
     np.testing.assert_allclose(weights, OPTIMUM, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(AGGREGATORS) - {"fedadam"}))  # its bounded steps are led away too, but slowly
 def test_two_attackers_of_ten_ruin_the_mean_and_no_robust_rule(name: str) -> None:
     """They send a thousand times the negative update, or NaN. Robust rules stay within the spread of the centres."""

@@ -16,6 +16,7 @@ def gossip_job(num_clients: int = 4, **changes: object) -> FitJob:
     return msgspec.structs.replace(base, **changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", ["ring", "random"])
 def test_peers_come_to_agree(peers: str) -> None:
     """With decreasing steps, peers end near the mean of their optima and much closer to each other than without gossip."""

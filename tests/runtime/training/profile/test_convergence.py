@@ -47,6 +47,7 @@ def sample_runs(tau: int, num_rounds: int, num_clients: int, num_runs: int) -> t
     return weights, drift
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tau", "num_clients"), [(1, 2), (4, 8), (25, 4)])
 def test_mean_and_variance_are_those_of_sampled_runs(tau: int, num_clients: int) -> None:
     """Compared with 4000 simulated runs."""
@@ -97,6 +98,7 @@ def test_without_heterogeneity_only_the_number_of_steps_counts(tau: int, rounds:
     np.testing.assert_allclose(alike.loss(long), alike.loss(short), rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_long_rounds_of_unlike_clients_end_elsewhere() -> None:
     """A larger tau gives a higher final loss. With tau = 1, the run ends at the optimum."""
     quiet = msgspec.structs.replace(MODEL, noise=0.0)
@@ -152,6 +154,7 @@ def modelled_run(tau: int, num_rounds: int) -> Recording:
     return Recording(learning_rate=RATE, initial_loss=initial, rounds=tuple(rounds))
 
 
+@pytest.mark.slow
 def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
     """Within a few percent, for values of tau between and beyond the fitted ones."""
     fitted = fit([modelled_run(tau, 30) for tau in (1, 5, 20)])

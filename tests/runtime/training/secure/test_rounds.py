@@ -122,6 +122,7 @@ def test_a_client_that_is_lost_at_any_step_is_survived(step: type[Any]) -> None:
     np.testing.assert_allclose(world.trajectory[-1][1], by_hand(report), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "reason"),
     [
@@ -140,6 +141,7 @@ def test_below_the_threshold_the_round_is_lost_for_one_reason(step: type[Any], r
     assert reason in report.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [MaskKeys, KeyShares, Contribution, Revealed])
 def test_the_sum_of_two_is_nobodys_to_know(step: type[Any]) -> None:
     """Either of two clients could subtract its own update. All of three sampled clients must answer, although half would be a quorum."""

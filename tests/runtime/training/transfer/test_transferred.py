@@ -71,6 +71,7 @@ def base_of(job: FitJob) -> torch.nn.Module:
     return find_base(job, job.transfer, None, lambda _: None).network
 
 
+@pytest.mark.slow
 def test_only_what_is_trained_is_sent_and_what_is_frozen_is_the_bases() -> None:
     """Updates have the head and the third block. The other two blocks are sent once and never change."""
     root, client = trainer(JOB), trainer(JOB, "client", 0)
@@ -86,6 +87,7 @@ def test_only_what_is_trained_is_sent_and_what_is_frozen_is_the_bases() -> None:
     assert client.local_steps(steps(weights)).header is not None  # it needs the base once
 
 
+@pytest.mark.slow
 def test_a_client_without_the_base_says_so() -> None:
     """It does not train on untrained frozen layers."""
     root, client = trainer(JOB), trainer(JOB, "client", 0)
@@ -96,6 +98,7 @@ def test_a_client_without_the_base_says_so() -> None:
         client.local_steps(steps(root.prepared.weights, np.zeros(3, np.float32)))
 
 
+@pytest.mark.slow
 def test_tuned_layers_begin_as_the_bases_and_are_trained() -> None:
     """The initial weights include the base's third block. Without frozen layers, clients need nothing else."""
     job = with_transfer(frozen=0, tuned=3)
@@ -109,6 +112,7 @@ def test_tuned_layers_begin_as_the_bases_and_are_trained() -> None:
     assert trainer(job, "client", 1).local_steps(steps(root.prepared.weights)).header is not None
 
 
+@pytest.mark.slow
 def test_distillation_takes_the_whole_base_to_the_client_and_changes_what_is_learnt() -> None:
     """Distillation changes the loss. Labels never leave the client."""
     same_task = msgspec.structs.replace(JOB, data=msgspec.structs.replace(JOB.data, root_fraction=0.5))
@@ -127,6 +131,7 @@ def test_distillation_takes_the_whole_base_to_the_client_and_changes_what_is_lea
     assert losses[0] != losses[1]
 
 
+@pytest.mark.slow
 def test_what_was_kept_is_used_again(tmp_path: Path) -> None:
     """A restarted server does not train again, and a restarted client reports the digest of its base."""
     job = msgspec.structs.replace(JOB, folder=str(tmp_path))
@@ -144,6 +149,7 @@ def test_what_was_kept_is_used_again(tmp_path: Path) -> None:
         trainer(job, "client", 0)
 
 
+@pytest.mark.slow
 def test_an_earlier_jobs_result_is_a_base(tmp_path: Path) -> None:
     """Given by the run's folder, the job's folder, or the file. Weights of another network are refused."""
     data = msgspec.structs.replace(BASE_DATA, num_clients=2)

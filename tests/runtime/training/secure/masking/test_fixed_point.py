@@ -12,6 +12,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidTensor
 from drlctl.runtime.training.secure.masking.fixed_point import FixedPoint
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(hnp.arrays(np.float32, st.tuples(st.integers(1, 20), st.integers(0, 5)), elements=st.floats(-(2.0**20), 2.0**20, width=32)))
 def test_sums_are_within_half_a_unit_each(vectors: np.ndarray) -> None:

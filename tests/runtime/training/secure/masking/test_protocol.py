@@ -46,6 +46,7 @@ def quantised_sum(survivors: Collection[int]) -> np.ndarray:
     return np.sum([np.rint(VECTORS[n] * 2**code.fraction_bits) for n in survivors], axis=0) / 2**code.fraction_bits
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(st.permutations(sorted(ALL)), st.integers(0, 2), st.integers(0, 2), st.integers(0, 2), st.integers(0, 99))
 def test_the_sum_is_exact_whoever_drops_out_down_to_the_threshold(order: list[int], early: int, middle: int, late: int, seed: int) -> None:
