@@ -45,6 +45,7 @@ MAX_TIMESTEPS = 300_000
 """Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
 NUM_ENVS = 256
 """As for a million decisions.  With the 64 that `drlctl train` takes for fewer, each decision takes twice as long."""
+NUM_EVALUATIONS = 4
 LEFT_OUT = ("generalist", "queue-price")
 """Training begins with the generalist, and the queue price takes part with its tuned factors."""
 NUM_LIVE_RULES = 2
@@ -165,7 +166,7 @@ def learn_and_simulate(
             scenario = with_queue_factors(scenario, profile)
             rules = SimulatedPart(scenario=for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
             of_rules = pool.submit(simulate_part, rules)
-            trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=line)
+            trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=line, num_evaluations=NUM_EVALUATIONS)
         with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
             learned = msgspec.structs.replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
             simulated = simulate_parts([learned], done=[(rules, of_rules.result())], progress=line)

@@ -13,6 +13,7 @@ Programming 1978 (the bound).
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import heapq
 import math
@@ -61,8 +62,14 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
     always = always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
         raise InvalidInput(f"a catalogue of this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
-    chosen = _cover(_relative_costs(cost_model_all, samples, seed), always, limit)
-    return cost_model_all.restrict([cost_model_all.decisions[index] for index in chosen])
+    return cost_model_all.restrict(_chosen(cost_model_all, limit, samples, seed))
+
+
+@functools.lru_cache(maxsize=16)
+def _chosen(cost_model: CostModel, limit: int, samples: int, seed: int) -> tuple[Decision, ...]:
+    """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
+    indices = _cover(_relative_costs(cost_model, samples, seed), always_included(cost_model), limit)
+    return tuple(cost_model.decisions[index] for index in indices)
 
 
 def catalogued(scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None) -> CostModel:

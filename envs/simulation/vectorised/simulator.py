@@ -86,10 +86,11 @@ class VectorSim:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         more = self._rng.integers(2**32, size=self._pool_size - self.num_envs)
+        rows = {seed: row for row, seed in enumerate(dict.fromkeys(first))}  # a search gives many environments the same seed
         if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
-            self._pool = Pool(self._setup, [*first, *more.tolist()])
+            self._pool = Pool(self._setup, [*rows, *more.tolist()])
             self._drawn = first
-        own = np.arange(self.num_envs)
+        own = np.array([rows[seed] for seed in first])
         self._tau = tau
         self._batch.start(RunningEpisodes(self._pool, own, own), tau)
         return self._batch.observe()
