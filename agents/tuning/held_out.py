@@ -10,15 +10,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.heuristics.one_tier import one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.heuristics.selection import Static, is_plain
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 
 Chooser = Callable[[Features], NDArray[Any]]
@@ -122,11 +123,11 @@ def reference_costs(held_out: HeldOut) -> dict[str, float]:
     model = held_out.cost_model
     rule = QueuePrice(model)
     costs = {"greedy": held_out.costs_of(Greedy(model)), "queue-price": held_out.costs_of(rule)}
-    last = len(model.exit_ends) - 1
-    end = model.exit_ends[last]
-    places = {(end, end): "device-only", (0, end): "edge-only", (0, 0): "cloud-only"}
-    for decision in model.decisions:
-        if is_plain(decision) and decision.exit == last and decision.cuts in places:
-            costs[places[decision.cuts]] = held_out.costs_of(Static("fixed", decision))
+    for tier in TIERS:
+        try:
+            policy = one_tier(model, tier)
+        except InvalidDecision:  # the full network on this tier is no candidate
+            continue
+        costs[policy.name] = held_out.costs_of(policy)
     means = {name: float(each.mean()) for name, each in costs.items()}
     return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _fixed_tau_costs(held_out).items()}).items()))

@@ -46,8 +46,8 @@ LEGEND = (
     ("compute, transfer", "of the slowest client of each round; waiting: the rest of the time until the last update arrived"),
     ("kB", "bytes of frames, all clients and rounds together; raw: examples that left their owner"),
     ("energy", "all devices, MODELLED; missing: answers that never arrived"),
-    ("(modelled air)", "the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates"),
 )
+AIR_LEGEND = ("(modelled air)", "the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates")
 
 
 def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
@@ -57,7 +57,7 @@ def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Repo
         [
             Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
             Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
-            Section("Columns", [Facts(LEGEND)]),
+            Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
         ],
     )
 
