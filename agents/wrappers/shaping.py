@@ -10,7 +10,7 @@ Source: after Ng, Harada, Russell, "Policy invariance under reward transformatio
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from gymnasium.vector import VectorWrapper
@@ -21,7 +21,10 @@ from drlctl.envs.vector_env import OffloadVectorEnv
 
 VectorStep = tuple[FeatureDict, NDArray[Any], NDArray[np.bool_], NDArray[np.bool_], dict[str, Any]]
 """Features, rewards [N], terminated [N], truncated [N], infos."""
-OffloadWrapper = VectorWrapper[FeatureDict, NDArray[np.int64], FeatureDict, NDArray[np.int64], NDArray[Any]]
+if TYPE_CHECKING:
+    OffloadWrapper = VectorWrapper[FeatureDict, NDArray[np.int64], FeatureDict, NDArray[np.int64], NDArray[Any]]
+else:  # Gymnasium 1.2 takes no types here
+    OffloadWrapper = VectorWrapper
 
 
 class ShapedRewards(OffloadWrapper):
