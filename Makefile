@@ -31,7 +31,7 @@ test: $(STAMP)  ## every test
 	@echo "== pytest $(ARGS)"
 	@$(BIN)/python -m pytest -n 2 $(ARGS)
 
-quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; under a minute
+quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute
 	@echo "== pytest without slow and live tests $(ARGS)"
 	@DRLCTL_SEEDS=0.05 $(BIN)/python -m pytest -n 2 -m "not slow" --hypothesis-profile=quick --durations=20 --durations-min=1 $(ARGS)
 

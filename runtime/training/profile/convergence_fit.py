@@ -54,7 +54,7 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     num_rounds = sum(len(recording.rounds) for recording in recordings)
     num_parameters = _NUM_SHAPE + 2 * NUM_CLASSES
     if num_rounds < num_parameters:
-        raise InvalidInput(f"the fit needs at least {num_parameters} recorded rounds, got {num_rounds}")
+        raise InvalidInput(f"the fit needs at least {num_parameters} recorded rounds, got {num_rounds}; increase record_s in [job]")
     recorded = np.concatenate([_recorded(recording) for recording in recordings])
     if not np.isfinite(recorded).all():
         raise InvalidInput("a run has losses that are not finite; leave out runs that diverged")

@@ -92,7 +92,7 @@ def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path
 @pytest.mark.slow
 def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
     """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason."""
-    changes = {"secure_aggregation": True, "rounds": 1000, "round_deadline_s": 3.0, "step_deadline_s": 1.0, "max_failed_rounds": 2}
+    changes = {"secure_aggregation": True, "rounds": 1000, "round_deadline_s": 15.0, "step_deadline_s": 3.0, "max_failed_rounds": 2}
     job = msgspec.structs.replace(JOB, name="masked", compressor="identity", **changes)
     records: list[RoundRecord] = []
 

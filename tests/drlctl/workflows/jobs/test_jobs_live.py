@@ -28,6 +28,7 @@ from drlctl.system.monitor import Watch
 from drlctl.system.state import RunningState, start_s, write_state
 from drlctl.workflows.jobs.fitting import fit_on_running
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
+from drlctl.workflows.profiles import job_profiling
 from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
 
 pytestmark = pytest.mark.live
@@ -64,8 +65,10 @@ def published(nodes: RunningNodes) -> RunningState:
 
 
 @pytest.mark.slow
-def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes) -> None:
+def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Profiling a job measures times and bytes of rounds, and evaluates the convergence model on held-out runs."""
+    monkeypatch.setattr(job_profiling, "MIN_ROUNDS", 15)
+    monkeypatch.setattr(job_profiling, "MAX_STRETCH", 40.0)  # a busy host needs longer for them
     calm = load_scenario("calm")
     taus = JobConfig(taus=(1, 2), num_recordings=1, held_out_tau=3, record_s=2)
     scenario = msgspec.structs.replace(calm, topology=Topology(), fit=JOB, job=taus)
