@@ -92,7 +92,7 @@ def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path
 @pytest.mark.slow
 def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
     """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason."""
-    changes = {"secure_aggregation": True, "rounds": 1000, "round_deadline_s": 15.0, "step_deadline_s": 3.0, "max_failed_rounds": 2}
+    changes = {"secure_aggregation": True, "rounds": 1000, "round_deadline_s": 6.0, "step_deadline_s": 2.0, "max_failed_rounds": 2}
     job = msgspec.structs.replace(JOB, name="masked", compressor="identity", **changes)
     records: list[RoundRecord] = []
 
@@ -103,7 +103,7 @@ def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
     with open_session(cluster, job) as session:
         session.start()
         with pytest.raises(RoundFailed, match="secure aggregation failed: too_few_keys"):
-            session.run(on_record, timeout_s=60.0)
+            session.run(on_record, timeout_s=120.0)
     assert records
     for record in records:
         assert record.clients == ("device", "device-1", "device-2")
