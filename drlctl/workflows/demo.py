@@ -46,6 +46,7 @@ MAX_TIMESTEPS = 300_000
 NUM_ENVS = 256
 """As for a million decisions.  With the 64 that `drlctl train` takes for fewer, each decision takes twice as long."""
 NUM_EVALUATIONS = 4
+"""Evaluations on held-out episodes during the training.  `drlctl train` makes ten."""
 LEFT_OUT = ("generalist", "queue-price")
 """Training begins with the generalist, and the queue price takes part with its tuned factors."""
 NUM_LIVE_RULES = 2

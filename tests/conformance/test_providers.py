@@ -128,7 +128,7 @@ def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndar
 def test_nodes_report_their_providers(provider: str, digits_model: Path, reference: Engine, images: np.ndarray) -> None:
     """An edge computes with the first provider that works, and its status says which one that is."""
     absent = next(name for name in PROVIDERS if name not in {*HERE, CPU})
-    topology = Topology(edge=TierConfig(providers=(absent, provider)), peer_timeout_s=30.0)  # on a busy host, loading delays heartbeats
+    topology = Topology(edge=TierConfig(providers=(absent, provider)), peer_timeout_s=30.0)  # long, for busy hosts
     decision = Decision(model="digits-cnn", variant="fp32", cuts=(0, 7), exit=2)
     with (
         launch_nodes(topology, digits_model, preload=False) as nodes,
