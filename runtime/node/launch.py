@@ -11,8 +11,10 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import weakref
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
@@ -49,6 +51,23 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_close_pipes)
 
 
+@contextlib.contextmanager
+def _interrupt_deferred() -> Iterator[None]:
+    """Handle a SIGINT that arrives in the block only at its end. Python handles signals only in the main thread."""
+    handler = signal.getsignal(signal.SIGINT)
+    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+        yield
+        return
+    arrived: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _: arrived.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        if arrived:
+            signal.raise_signal(signal.SIGINT)
+
+
 class Process:
     """A child process that reports on standard output that it is ready, and that ends when its parent ends."""
 
@@ -65,16 +84,16 @@ class Process:
         self._errors = _open_log(self._log) if self._log is not None else tempfile.TemporaryFile()  # noqa: SIM115  # stop() closes it
         self._errors_from = self._errors.seek(0, os.SEEK_END)
         environment = {**os.environ, **dict.fromkeys(THREAD_VARIABLES, "1")}
-        self._popen = subprocess.Popen(
-            self._argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, env=environment, process_group=0
-        )
-        assert self._popen.stdin is not None
-        _PIPES.add(self._popen.stdin)
-        try:
+        with contextlib.ExitStack() as undo:
+            with _interrupt_deferred():  # or else nobody would stop a child that Ctrl-C meets half-started
+                self._popen = subprocess.Popen(
+                    self._argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, env=environment, process_group=0
+                )
+                undo.callback(self.stop)
+            assert self._popen.stdin is not None
+            _PIPES.add(self._popen.stdin)
             self.ready = self._read_ready(self._timeout_s)
-        except BaseException:
-            self.stop()
-            raise
+            undo.pop_all()
 
     def restart(self, *options: str) -> None:
         """Start the program again, with these further options. Raises SystemFailure."""

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import psutil
@@ -165,6 +166,20 @@ def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Pa
     assert process.returncode == 130, message
     assert f"`drlctl fit --resume {tmp_path / 'cut'}` starts it again" in message
     assert not any(node.is_running() for node in nodes)
+
+
+def test_ctrl_c_ends_a_process_that_is_just_being_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    def interrupted(*arguments: Any, start: Any = subprocess.Popen, **options: Any) -> Any:
+        started.append(start(*arguments, **options))
+        signal.raise_signal(signal.SIGINT)
+        return started[0]
+
+    monkeypatch.setattr(subprocess, "Popen", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        Process([sys.executable, "-c", "input()"], name="cloud node")
+    assert started[0].poll() is not None
 
 
 def test_errors_have_the_output_of_an_ended_node() -> None:
