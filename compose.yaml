@@ -66,7 +66,7 @@ services:
       - exec drlctl node --tier device --scenario calm --emulate
         --listen tcp://0.0.0.0:7000 --http 0.0.0.0:7100 --certificate /keys/http.pem
         --upstream tcp://$$(cat /shared/edge.pub)@edge:7000
-        --controller tcp://$$(cat /shared/controller.pub)@controller:7000 --cost-model /shared/train/bundle
+        --controller tcp://$$(cat /shared/controller.pub)@controller:7000 --bundle /shared/train/bundle
     volumes: ["shared:/shared:ro", "device-keys:/keys:ro"]
 
   controller:

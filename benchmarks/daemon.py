@@ -27,7 +27,7 @@ from drlctl.runtime.node.launch import Process
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
-from drlctl.serving.controller.decisions import Controller, prepare
+from drlctl.serving.decisions import GuardedPolicy, prepare
 
 ROUNDS, REPEATS = 20, 200
 HIDDEN_SIZE = 48
@@ -73,7 +73,7 @@ def busy_observation() -> Observation:
     )
 
 
-def decision_times_s(controller: Controller, request: list[bytes | memoryview], repeats: int) -> list[float]:
+def decision_times_s(controller: GuardedPolicy, request: list[bytes | memoryview], repeats: int) -> list[float]:
     """Times to decode, decide and encode in this process."""
     times = []
     for _ in range(repeats):
@@ -100,7 +100,7 @@ def daemon_times_s(dealer: Dealer, poller: Poller, request: list[bytes | memoryv
 
 def main() -> None:
     bundle, request = random_bundle(), to_frames(busy_observation())
-    controller = Controller(prepare(bundle))
+    controller = GuardedPolicy(prepare(bundle))
     reply = to_frames(controller.answer(busy_observation()).message)
     print(
         f"Daemon with {bundle.manifest.cost_model.num_decisions} candidates, request {len(request[0])} bytes, reply {len(reply[0])} bytes"

@@ -21,7 +21,7 @@ from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
 UNPROFILED_TIER_KEYS = ("cache", "filter", "difficulty", "tenancy", "batching", "handover", "model_memory_bytes")
-UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s")
+UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s", "idle_after_s")
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
 MISSED_PERIODS = 3.2
@@ -137,10 +137,12 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     peer_timeout_s: Positive | None = None
     """Silence after which another node counts as lost. It must be longer than `telemetry_period_s`.
     Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
+    idle_after_s: Positive = 20.0
+    """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute."""
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 32
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02
-    """Time that the device waits for a decision of its controller before it uses the fallback policy."""
+    """Time that a device waits for a controller's decision before it uses the fallback. With a bundle, it decides itself."""
     compute_power: ComputePower = ComputePower()
     """Power of the device's processor. Default: a Raspberry Pi 4."""
     radio_power: RadioPower = RadioPower()

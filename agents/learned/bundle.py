@@ -11,7 +11,7 @@ import hashlib
 import stat
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -21,7 +21,7 @@ from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
-from drlctl.agents.learned.signature import SIGNATURE_NAME, check_signature, sign
+from drlctl.agents.learned.signature import MAX_SIGNATURE_BYTES, SIGNATURE_NAME, check_signature, sign
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
@@ -40,7 +40,8 @@ BUNDLE_SCHEMA = 3
 TAU_PREFIX = "tau_"
 _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
-MAX_WEIGHTS_BYTES = 64 << 20
+MAX_WEIGHTS_BYTES = 32 << 20
+"""With the manifest, that fits into one message."""
 SCHEMA_OF_DIGEST = {
     "9da0a073928c166b": "1",
     "114a5fe686da2e7e": "1+job",
@@ -96,6 +97,19 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
         return SCHEMA_OF_DIGEST.get(self.feature_schema, self.feature_schema)
 
 
+class BundleFiles(NamedTuple):
+    """The contents of a bundle's files."""
+
+    manifest: bytes
+    weights: bytes
+    signature: bytes
+    """Empty if the bundle is not signed."""
+
+    def by_name(self) -> dict[str, bytes]:
+        """Name of each file -> its content."""
+        return {name: data for name, data in zip((MANIFEST_NAME, WEIGHTS_NAME, SIGNATURE_NAME), self, strict=True) if data}
+
+
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """A verified bundle in memory."""
 
@@ -104,6 +118,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     is_trusted: bool = False
     """Whether it was signed with a trusted key."""
+    files: BundleFiles | None = None
+    """As they were read or written; None for a bundle that has been neither."""
 
     @property
     def weights(self) -> Weights:
@@ -236,18 +252,25 @@ def _exits(targets: tuple[tuple[str, int], ...]) -> str:
     return ", ".join(f"{variant} exit {exit}" for variant, exit in targets) or "no exit"
 
 
-def save_bundle(bundle: Bundle, path: Path, key: OwnKey | None = None) -> Bundle:
-    """Write a bundle atomically, signed with `key`, if given, and return it with its digests filled in.
-
-    Raises OSError and leaves the old bundle intact when writing fails.
-    """
+def pack_bundle(bundle: Bundle, key: OwnKey | None = None) -> Bundle:
+    """The bundle with its digests and its files, signed with `key`, if given."""
     weights = pack_tensors(dict(sorted(bundle.arrays.items())))
     manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
     manifest = msgspec.structs.replace(manifest, digest=_manifest_digest(manifest))
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
-    signature = {SIGNATURE_NAME: sign(text, key)} if key is not None else {}
-    replace_directory(path, {MANIFEST_NAME: text, WEIGHTS_NAME: weights, **signature})
-    return msgspec.structs.replace(bundle, manifest=manifest, is_trusted=key is not None)
+    files = BundleFiles(text, weights, sign(text, key) if key is not None else b"")
+    return msgspec.structs.replace(bundle, manifest=manifest, is_trusted=key is not None, files=files)
+
+
+def save_bundle(bundle: Bundle, path: Path, key: OwnKey | None = None) -> Bundle:
+    """Write a bundle atomically, and return it as `pack_bundle` does.
+
+    Raises OSError and leaves the old bundle intact when writing fails.
+    """
+    packed = pack_bundle(bundle, key)
+    assert packed.files is not None
+    replace_directory(path, packed.files.by_name())
+    return packed
 
 
 def load_bundle(path: Path, signers: Collection[str] | None = None) -> Bundle:
@@ -255,19 +278,34 @@ def load_bundle(path: Path, signers: Collection[str] | None = None) -> Bundle:
 
     Raises InvalidBundle.
     """
-    text = _read(path / MANIFEST_NAME, MAX_MANIFEST_BYTES)
+    return open_bundle(read_bundle(path), path, signers)
+
+
+def read_bundle(path: Path) -> BundleFiles:
+    """The files in a bundle's folder, not verified.  Raises InvalidBundle."""
+    return BundleFiles(
+        _read(path / MANIFEST_NAME, MAX_MANIFEST_BYTES),
+        _read(path / WEIGHTS_NAME, MAX_WEIGHTS_BYTES),
+        _read(path / SIGNATURE_NAME, MAX_SIGNATURE_BYTES) if (path / SIGNATURE_NAME).exists() else b"",
+    )
+
+
+def open_bundle(files: BundleFiles, path: Path, signers: Collection[str] | None = None) -> Bundle:
+    """Verify the files of a bundle, which errors call `path`.  `signers` as for `load_bundle`.  Raises InvalidBundle."""
+    if len(files.manifest) > MAX_MANIFEST_BYTES:
+        raise InvalidBundle(f"{path / MANIFEST_NAME} has {len(files.manifest)} bytes, at most {MAX_MANIFEST_BYTES} are allowed")
     if signers is not None:
-        check_signature(text, path, signers)
-    manifest, written = _decode_manifest(text, path)
+        check_signature(files.manifest, files.signature, path, signers)
+    manifest, written = _decode_manifest(files.manifest, path)
     _check_manifest(manifest, written, path)
-    weights = _read(path / WEIGHTS_NAME, MAX_WEIGHTS_BYTES)
-    digest = _sha256(weights)
+    digest = _sha256(files.weights)
     if digest != manifest.weights_sha256:
         raise InvalidBundle(
             f"{path / WEIGHTS_NAME} is corrupt or belongs to another bundle: its SHA-256 is {digest[:12]}, the manifest expects "
             f"{manifest.weights_sha256[:12]}; copy the bundle again"
         )
-    return Bundle(manifest=manifest, arrays=_decode_weights(weights, _tensor_shapes(manifest), path), is_trusted=signers is not None)
+    arrays = _decode_weights(files.weights, _tensor_shapes(manifest), path)
+    return Bundle(manifest=manifest, arrays=arrays, is_trusted=signers is not None, files=files)
 
 
 def _read(path: Path, limit: int) -> bytes:

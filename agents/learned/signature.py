@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.files import open_regular
 from drlctl.runtime.keys.identity import OwnKey, is_signed
 
 SIGNATURE_NAME = "signature.json"
@@ -37,14 +36,16 @@ def sign(manifest: bytes, key: OwnKey) -> bytes:
     return msgspec.json.encode(Signature(key=key.public, signature=key.sign(_PURPOSE + manifest))) + b"\n"
 
 
-def check_signature(manifest: bytes, path: Path, signers: Collection[str]) -> None:
-    """Raise InvalidBundle unless the bundle in the folder `path` is signed with one of the public keys `signers`."""
+def check_signature(manifest: bytes, signature: bytes, path: Path, signers: Collection[str]) -> None:
+    """Raise InvalidBundle unless one of the public keys `signers` has signed the manifest.
+
+    `signature`: the content of `signature.json`; empty without one. `path` names the bundle in errors.
+    """
     advice = f"sign it with `drlctl keys sign {path}`, or allow the signer's key with `drlctl keys allow NAME KEY --role trainer`"
+    if not signature:
+        raise UntrustedSigner(f"{path} is not signed: {advice}")
     try:
-        with open_regular(path / SIGNATURE_NAME, "rb") as file:
-            found = msgspec.json.decode(file.read(MAX_SIGNATURE_BYTES), type=Signature)
-    except OSError as exc:
-        raise UntrustedSigner(f"{path} is not signed ({exc.strerror}): {advice}") from exc
+        found = msgspec.json.decode(signature, type=Signature)
     except (msgspec.MsgspecError, ValueError) as exc:
         raise InvalidBundle(f"{path / SIGNATURE_NAME} is no signature: {exc}; {advice}") from exc
     if found.key not in signers:

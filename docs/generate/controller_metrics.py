@@ -12,8 +12,9 @@ TEXT = """\
 collect them, and has examples of alerts. Processor time, memory and open files of the process are there too, as `process_*`."""
 
 REASONS_TEXT = """\
-`drlctl_decisions_total` counts every answer under one pair of `by` and `reason`. After a refusal, the device uses its own fallback
-policy. An answer also counts if it reaches the device too late."""
+`drlctl_decisions_total` counts what the devices did. `by` is `policy` if a device decided with its own copy of the bundle, `controller` if
+it asked and used the answer, and `fallback` if a rule decided. `drlctl_answers_total` counts what the controller answered when it was
+asked; `nobody` stands for a refusal."""
 
 
 def controller_metrics_page() -> str:
@@ -27,7 +28,7 @@ def controller_metrics_page() -> str:
         table(("metric", "type", "labels", "meaning"), map(_row, families)),
         "## Decisions by reason",
         REASONS_TEXT,
-        table(("by", "reason", "meaning"), ((f"`{by}`", f"`{reason}`", meaning) for (by, reason), meaning in REASONS.items())),
+        table(("reason", "meaning"), ((f"`{reason}`", meaning) for reason, meaning in REASONS.items())),
     )
 
 

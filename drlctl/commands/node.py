@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
+from urllib.parse import quote
 
 import typer
 
 from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption
-from drlctl.console.completion import complete_model, complete_scenario
+from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
 
 if TYPE_CHECKING:
     from drlctl.serving.http_status import PagesConfig
@@ -58,7 +59,19 @@ def command(
         list[str] | None,
         typer.Option(help="Edge only: address of another edge for hand-over, if the scenario allows it; may be repeated [default: none]."),
     ] = None,
-    controller: Annotated[str, typer.Option(help="Device only: address of `drlctl serve` [default: none, the fallback decides].")] = "",
+    controller: Annotated[
+        str,
+        typer.Option(
+            help="Device only: address of `drlctl serve`, from which it gets its policy, and to which it reports [default: none]."
+        ),
+    ] = "",
+    bundle: Annotated[
+        Path | None,
+        typer.Option(
+            help="Device only: trained policy that decides until a controller gives another [default: none].",
+            autocompletion=complete_bundle,
+        ),
+    ] = None,
     cost_model: Annotated[
         Path | None,
         typer.Option(help="Device only: bundle or cost model (JSON) for the queue price, the fallback [default: stay on the device]."),
@@ -120,6 +133,7 @@ def command(
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
+    from drlctl.runtime.files import cache_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.node.config import NodeConfig
     from drlctl.runtime.training.access import TrainingAccess
@@ -143,6 +157,8 @@ def command(
         announce=announce,
         neighbours=tuple(neighbour or ()),
         controller=controller,
+        bundle=str(bundle or ""),
+        policy_dir=str(cache_dir() / "policies" / f"of-{quote(name or tier, safe='')}") if controller else "",
         cost_model=str(cost_model or ""),
         model_dirs=tuple(map(str, model_dir or ())),
         models=tuple(model or ()),

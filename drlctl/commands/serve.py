@@ -47,6 +47,8 @@ def command(
 ) -> None:
     """Serve a trained policy, or one of your own, to devices.
 
+    Devices get a bundle and decide with it themselves.  For a policy of your own, they ask for each decision.
+
     The controller prints one JSON line with its addresses when it is ready.  SIGHUP loads the bundle again; if the new one is invalid,
     the old one stays in use.  SIGTERM answers queued requests and stops with exit code 0; a second SIGTERM stops at once.
     """

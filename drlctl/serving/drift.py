@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Mapping
 
 import numpy as np
 
@@ -95,8 +94,9 @@ class DriftWatch:
         self.beyond: frozenset[Part] = frozenset()
         """The parts that are beyond the limit."""
 
-    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
-        """Take in a report.  `observations`: those of its requests, by request id."""
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """Take in a report."""
+        origins = report.origins_by_id
         self._now_s = at_s
         is_link_slow = False
         reached = report.links[: max(0, len(report.nodes) - 1)]
@@ -106,8 +106,8 @@ class DriftWatch:
                 self._samples[part].add(times, at_s)
                 is_link_slow |= times.measured_s > MAX_DRIFT * times.expected_s
         for ended in report.ended:
-            if ended.request_id in observations and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
-                for part, times in self._comparison.times(observations[ended.request_id], ended).items():
+            if ended.request_id in origins and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
+                for part, times in self._comparison.times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
         lost = PARTS[max(1, 2 * len(report.nodes) - 1) : -1]

@@ -1,8 +1,8 @@
-"""The fallback policy of a device whose controller does not answer in time: the queue price on a cost model."""
+"""The rule that decides on a device when no policy does: the queue price on a cost model."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json
 from drlctl.runtime.messages import Decision, DeviceReport, Observation
-from drlctl.serving.drift import DriftWatch, log_drift
+from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
 
 
 def load_cost_model(path: Path, signers: Collection[str] | None = None) -> CostModel:
@@ -36,16 +36,17 @@ def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None
     cost_model = load_cost_model(path, signers)
     if cost_model.model != model:
         raise InvalidProfile(f"{path} is a cost model of {cost_model.model!r}, but the device's first model is {model!r}")
-    if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
-        raise InvalidProfile(f"{path} has no decision that runs everything on the device, which the fallback needs if the edge is down")
     return DeviceFallback(cost_model)
 
 
 class DeviceFallback(DriftWatch):
     """The queue price, corrected by the device's own reports."""
 
-    def __init__(self, cost_model: CostModel) -> None:
-        super().__init__(RequestComparer(cost_model))
+    def __init__(self, cost_model: CostModel, max_drift: float = MAX_DRIFT) -> None:
+        """Raises InvalidProfile if every decision uses the edge."""
+        if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
+            raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
+        super().__init__(RequestComparer(cost_model), max_drift)
         self._num_exits = len(cost_model.difficulty)
 
     def check_version(self, manifest: Manifest) -> None:
@@ -62,8 +63,8 @@ class DeviceFallback(DriftWatch):
             observation = msgspec.structs.replace(observation, difficulty=())
         return self.decide(observation)
 
-    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
+    def read(self, report: DeviceReport, at_s: float) -> None:
         """Take in a report, and log drift."""
         before = self.beyond
-        super().read(report, observations, at_s)
+        super().read(report, at_s)
         log_drift(report.name, before, self)

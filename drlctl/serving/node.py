@@ -1,4 +1,4 @@
-"""One node as a process, with a fallback policy:  python -m drlctl.serving.node --config node.json
+"""One node as a process, with the policies of a device:  python -m drlctl.serving.node --config node.json
 
 `drlctl.runtime.node.process` has neither policies nor status pages; this module adds both.  It imports neither torch nor gymnasium.
 """
@@ -18,9 +18,10 @@ from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.device.decider import Fallback
 from drlctl.runtime.node.process import run_node
 from drlctl.runtime.node.provision import first_model
+from drlctl.runtime.protocol.policy import Fallback
+from drlctl.serving.device_policy import DeviceBundles
 from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.systemd import is_supervised, notifying
 
@@ -29,20 +30,26 @@ if TYPE_CHECKING:
 
 
 def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Callable[[Outcome], None] | None = None) -> int:
-    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a cost model, otherwise device-only.
+    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a bundle or a cost model, otherwise device-only.
 
-    `pages`: its status pages; None for none.  `on_outcome` as in Node.
+    `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.
     """
     fallback = _fallback(config)
+    policies = _bundles(config) if config.tier == "device" else None
     if pages is None and not is_supervised():
-        return run_node(config, fallback, on_outcome=on_outcome)
+        return run_node(config, fallback, on_outcome=on_outcome, policies=policies)
     from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
 
     health = NodeHealth()
     with contextlib.ExitStack() as stack:
         http = stack.enter_context(contextlib.closing(pages.serve(health))).address if pages is not None else ""
         stack.enter_context(notifying(health))
-        return run_node(config, fallback, health.update, http, on_outcome)
+        return run_node(config, fallback, health.update, http, on_outcome, policies)
+
+
+def _bundles(config: NodeConfig) -> DeviceBundles:
+    folder, bundle, keys = (Path(path) if path else None for path in (config.policy_dir, config.bundle, config.keys))
+    return DeviceBundles(config.controller, folder, bundle, keys)
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

@@ -17,8 +17,11 @@ from drlctl.runtime.messages import LATENCY_BOUNDS_S, PARTS, LatencyCounts, Stat
 LIVE_S = 5.0
 """Time without a status after which the node counts as hung.  One is due each second."""
 EVENTS: dict[str, str] = {
+    "drift": "The queue price decided in place of the device's policy, because machines or links differ from those of its training.",
+    "stale_telemetry": "The same, because the last report of a reachable node was too old.",
+    "non_finite": "The same, because the policy's network gave a value that is not finite.",
     "decision_timeouts": "The controller did not decide in time, and the fallback did.",
-    "controller_down": "The fallback decided at once, because the controller had missed several answers in a row.",
+    "controller_down": "The fallback decided at once, because the controller had been late several times in a row.",
     "undelivered_controller": "The fallback decided, because there was no connection to the controller.",
     "refused_decisions": "The fallback decided, because the controller refused to.",
     "bad_decisions": "A decision could not be carried out, and was replaced.",
@@ -38,6 +41,7 @@ EVENTS: dict[str, str] = {
     "cache_hits_exact": "The result cache had the answer to an equal input.",
     "cache_hits_similar": "The result cache had the answer to a similar input.",
     "cache_misses": "The result cache did not have the answer.",
+    "dropped_queries": "A query for a part of a model was dropped, because its sender had too many open.",
     "malformed": "A message was damaged, or its sender was not allowed to send it.",
     "faults": "A message or event caused an error in the node.  Please report it.",
 }
@@ -186,7 +190,7 @@ NODE_METRICS = (
             "variant": (),
             "exit": (),
             "place": (),
-            "decided_by": ("controller", "fallback", "client"),
+            "decided_by": ("policy", "controller", "fallback", "client"),
             "result": RESULTS,
         },
         lambda report: [
@@ -194,9 +198,23 @@ NODE_METRICS = (
         ],
     ),
     NodeMetric(
+        "drlctl_device_policy_info",
+        "gauge",
+        "Device that decides itself only: always 1; the label is the digest of its bundle",
+        {"digest": ()},
+        lambda report: [((report.policy.digest,), 1)] if report.policy is not None and report.policy.digest else (),
+    ),
+    NodeMetric(
+        "drlctl_device_controller_up",
+        "gauge",
+        "Device with a controller only: 1 while it reaches that controller",
+        {},
+        lambda report: _one(report.policy.controller != "unreachable") if report.policy and report.policy.controller != "none" else (),
+    ),
+    NodeMetric(
         "drlctl_device_drift_ratio",
         "gauge",
-        "Device with `--cost-model` only: measured time over the time that this cost model expects",
+        "Device with a policy or `--cost-model` only: measured time over the time that its cost model expects",
         {"part": PARTS},
         lambda report: [((drift.part,), drift.ratio) for drift in report.drift],
     ),

@@ -8,10 +8,9 @@ from collections.abc import Callable
 import msgspec
 
 from drlctl.runtime.errors import InvalidConfig, PeerError
-from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Offer, Redirect, Redirected, TakenOver, TakeOver
 from drlctl.runtime.transport.session import Session, session_ids
-from drlctl.runtime.transport.sockets import Context, is_local
+from drlctl.runtime.transport.sockets import Context, is_local, is_wildcard
 
 POLL_S = 0.05
 
@@ -41,7 +40,7 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
     Raises InvalidConfig if the target is unfit, PeerError if it cannot take over, PeerLost and NotAllowed. No device is redirected
     before the target is ready, and a move that was interrupted can be repeated.
     """
-    if is_local(source) != is_local(target) or any("//0.0.0.0:" in split_address(one)[0] for one in (source, target)):
+    if is_local(source) != is_local(target) or is_wildcard(source) or is_wildcard(target):
         raise InvalidConfig(f"give both addresses as the devices reach them, not with 0.0.0.0 or 127.0.0.1; got {source} and {target}")
     began_s = time.monotonic()
     ids = session_ids()

@@ -103,7 +103,9 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         for name, report in named.items()
         if isinstance(report, ControllerReport) and report.reload_error
     ]
-    return SystemStatus(processes=named, problems=(*down, *lost, *_other_versions(named), *stopping, *refused, *_drifts(named)))
+    return SystemStatus(
+        processes=named, problems=(*down, *lost, *_other_versions(named), *stopping, *refused, *_troubles(named), *_drifts(named))
+    )
 
 
 def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
@@ -127,6 +129,13 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
                     f"the controller decides for version {controller.model_version} of {controller.model}, but {name} has {version};"
                     " give it a bundle that was trained for this version"
                 )
+
+
+def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """A line for each device that does not get its decisions as it should.  Its own word counts before the controller's."""
+    told = {name: text for report in processes.values() if isinstance(report, ControllerReport) for name, text in report.troubles.items()}
+    own = {name: report.policy.trouble for name, report in processes.items() if isinstance(report, StatusReport) and report.policy}
+    return [f"{name} {trouble}" for name, trouble in (told | own).items() if trouble]
 
 
 def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:

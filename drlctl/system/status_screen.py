@@ -145,17 +145,28 @@ def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
 
 
 def _controllers(status: SystemStatus) -> list[str]:
-    """The controller with its bundle and its answers."""
-    lines = []
+    """The bundles with which devices decide, then the controller with its bundle and its counts."""
+    policies = {name: node.policy.digest for name, node in status.nodes.items() if node.policy is not None}
+    lines = [f"{name}  decides itself, with bundle {digest[:SHOWN_DIGITS]}" for name, digest in policies.items() if digest]
     for name, report in status.processes.items():
         if isinstance(report, ControllerReport):
             digest = f" ({report.digest[:SHOWN_DIGITS]})" if report.digest else ""
-            answers = ", ".join(f"{number} by {reason}" for reason, number in report.answers.items()) or "no request yet"
-            lines += [f"{name}  decides for {report.model} with {report.bundle}{digest}", f"{name}  answers since its start: {answers}"]
+            lines.append(f"{name}  serves {report.bundle}{digest} for {report.model}")
+            lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
+            lines += [f"{name}  its own answers: {_counts(report.answers)}"] if report.answers else []
             lines += [f"{name}  {text}" for text in (report.learning, report.page and f"live page: {report.page}") if text]
-    if not lines and "controller" not in status.processes:
+    if "controller" not in status.processes:
         lines.append("controller  none was asked; `decided by` shows who decides")
     return lines
+
+
+def _counts(by_reason: dict[str, int]) -> str:
+    """Counts by `by/reason` in words."""
+    parts = []
+    for key, number in by_reason.items():
+        by, _, reason = key.partition("/")
+        parts.append(f"{number} by {by}" + ("" if reason == "policy" else f" ({reason.replace('_', ' ')})"))
+    return ", ".join(parts)
 
 
 def _time(seconds: float) -> str:

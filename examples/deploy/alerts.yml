@@ -3,10 +3,22 @@ groups:
   - name: drlctl
     rules:
       - alert: PolicyDecidesTooFewRequests
-        expr: sum(rate(drlctl_decisions_total{by!="controller"}[5m])) / sum(rate(drlctl_decisions_total[5m])) > 0.1
+        expr: >
+          sum by (instance) (rate(drlctl_device_decisions_total{decided_by="fallback"}[5m]))
+          / sum by (instance) (rate(drlctl_device_decisions_total[5m])) > 0.1
         for: 5m
         annotations:
-          summary: The learned policy did not decide {{ $value | humanizePercentage }} of the requests
+          summary: The policy did not decide {{ $value | humanizePercentage }} of the requests of {{ $labels.instance }}
+      - alert: DeviceWithoutPolicy
+        expr: drlctl_troubled_devices > 0
+        for: 5m
+        annotations:
+          summary: "{{ $value }} devices refuse the bundle, or get decisions too late; /status of the controller has the reasons"
+      - alert: ControllerLost
+        expr: drlctl_device_controller_up == 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} does not reach its controller, so it gets no new policy"
       - alert: BundleRefused
         expr: increase(drlctl_bundle_reloads_total{result="refused"}[15m]) > 0
         annotations:

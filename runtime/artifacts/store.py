@@ -1,6 +1,7 @@
 """A store of model files by SHA-256: those in local model folders, and fetched ones in a directory.
 
     <directory>/<sha256>      one file each; its modification time is that of its last use
+    <directory>/names/<hash>  the SHA-256 of the file that has the name with this hash
 
 The directory is the whole state. Several nodes of a host may share it, and a file that another process evicts counts as missing. Files
 are written atomically, and verified when they are read as a whole.
@@ -114,6 +115,25 @@ class ArtifactStore:
             except OSError as exc:
                 raise NotStored(f"cannot store a file of {len(data)} bytes in {self._directory}: {exc.strerror}") from exc
         self._touch(path)
+
+    def set_name(self, name: str, sha256: str) -> None:
+        """Let `named` find a file, also after a restart. If the disk does not allow that, the log says so."""
+        if self.named(name) != sha256:
+            try:
+                write_atomically(self._name_path(name), sha256.encode())
+            except OSError as exc:
+                log.warning("the next start needs the node above again, because %s cannot be written: %s", self._directory, exc.strerror)
+
+    def named(self, name: str) -> str:
+        """The SHA-256 of the file with this name, which may have been evicted; empty if there is none."""
+        try:
+            sha256 = self._name_path(name).read_text(encoding="ascii", errors="replace")
+        except OSError:
+            return ""
+        return sha256 if _NAME.fullmatch(sha256) else ""
+
+    def _name_path(self, name: str) -> Path:
+        return self._directory / "names" / hashlib.sha256(name.encode()).hexdigest()
 
     def hold(self, holder: Hashable, hashes: Collection[str]) -> None:
         """Exclude these files from eviction, even if they do not exist yet, until `holder` releases them."""

@@ -85,9 +85,9 @@ class Keyring:
         """Public keys whose signatures on bundles are trusted: the own one, and those of trainers."""
         return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "trainer" in each.roles)})
 
-    def learners(self, scenario: str) -> frozenset[str]:
-        """Public keys of the learners that are trusted for the scenario of this name."""
-        return frozenset(each.key for each in read_allowed(self.folder) if "learner" in each.roles and each.scenario == scenario)
+    def learners(self, scenario: str | None = None) -> frozenset[str]:
+        """Public keys of the learners that are trusted for the scenario of this name; None: for any."""
+        return frozenset(each.key for each in read_allowed(self.folder) if "learner" in each.roles and scenario in (None, each.scenario))
 
     def _current(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder, also of revoked keys."""

@@ -1,7 +1,7 @@
 """Messages: every value that crosses a process boundary, as an immutable typed struct. Start reading here.
 
-For each request, the device builds an observation from the telemetry of the nodes. A controller answers with a decision, and the request
-ends in an outcome.
+For each request, the device builds an observation from the telemetry of the nodes. Its policy or a controller gives a decision, and the
+request ends in an outcome.
 
 New fields are appended and have defaults. The decoder checks the ranges that field types declare; structs that users build also
 check themselves in `__post_init__`. Names that end in `_at_s` are instants on the monotonic clock of the node that reports them.
@@ -11,6 +11,7 @@ Only durations are compared across hosts.
     requests.py             one request, from submission to outcome
     telemetry.py            reports of nodes and links; the observation that a policy decides on
     feedback.py             ended requests for the controller, and drift
+    policies.py             the policies that a controller gives to its devices
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files
     edges.py                a device's choice of its edge; the move of a service
@@ -45,6 +46,7 @@ from drlctl.runtime.messages.common import (
     WIRE_VERSION,
     DecidedBy,
     DType,
+    Reason,
     Reused,
     Status,
     TensorSpec,
@@ -82,8 +84,9 @@ from drlctl.runtime.messages.edges import (
     TakenOver,
     TakeOver,
 )
-from drlctl.runtime.messages.feedback import PARTS, DeviceReport, Drift, Ended, Part
+from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, NetworkSpec, TransferSpec
+from drlctl.runtime.messages.policies import BundleFound, BundleQuery, PolicyMessage, PolicyRef, PolicyView, Rollout, TrialTurn
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.requests import Ack, Breakdown, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
 from drlctl.runtime.messages.secure_aggregation import (
@@ -131,6 +134,7 @@ Message = (
     | Failure
     | Outcome
     | DeviceReport
+    | PolicyMessage
     | Ping
     | Pong
     | Leaving

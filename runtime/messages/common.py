@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidTensor
 
-WIRE_VERSION = 3
+WIRE_VERSION = 4
 
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
@@ -17,7 +17,24 @@ TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
 Status = Literal["ok", "deadline", "overload", "peer_lost", "bad_input", "internal"]
 """`ok`, or the reason why a request failed."""
 
-DecidedBy = Literal["controller", "fallback", "client", "nobody"]
+DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
+"""`policy`: the learned policy, on the device. `controller`: the policy of a controller that was asked. `fallback`: a rule."""
+
+Reason = Literal[
+    "policy",
+    "drift",
+    "stale_telemetry",
+    "non_finite",
+    "unknown_model",
+    "other_difficulty",
+    "no_decision",
+    "bad_decision",
+    "peer_lost",
+    "refused",
+    "late_controller",
+    "no_controller",
+]
+"""`policy`, or why a rule decided in its place. drlctl/serving/controller/metrics.py has the meanings."""
 
 Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged"]
 """Why a request needed no computation: the result cache had an equal or a similar input, or the frame filter found the frame

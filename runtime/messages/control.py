@@ -6,6 +6,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
+from drlctl.runtime.messages.policies import PolicyView
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
@@ -169,7 +170,9 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     latencies: LatencyCounts | None = None
     """Device only."""
     drift: tuple[Drift, ...] = ()
-    """Device only: measured times against those of its fallback's cost model."""
+    """Device only: measured times against those of its policy's cost model, or of its fallback's."""
+    policy: PolicyView | None = None
+    """Device only."""
     edges: tuple[EdgeView, ...] = ()
     """Device only: the edges that it knows."""
     moved_to: str | None = None
@@ -189,8 +192,12 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     model_version: Version = ""
     """The version of the model for which it decides; empty: any."""
     stopping: bool
+    decisions: dict[str, int] = {}
+    """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
     answers: dict[str, int]
-    """`by/reason` -> number of answers, as in the metric `drlctl_decisions_total`."""
+    """The same for its answers to single questions, as in `drlctl_answers_total`."""
+    troubles: dict[str, str] = {}
+    """Name of a device -> `PolicyView.trouble`; of the first few devices that have one."""
     reload_error: str = ""
     """Why the last new bundle was refused; empty if it was not."""
     drift: dict[str, tuple[Drift, ...]] = {}

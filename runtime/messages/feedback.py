@@ -6,12 +6,15 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Name, Status
+from drlctl.runtime.messages.common import Count, DecidedBy, Name, Reason, Status
+from drlctl.runtime.messages.policies import Digest, PolicyView
 from drlctl.runtime.messages.requests import Decision
-from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
+from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observation
 
 MAX_ENDED = 32
-"""Most requests in a report. The controller decides nothing while it reads one."""
+"""Most requests in a report. The controller answers nobody while it reads one."""
+IDLE_PERIOD_S = 60.0
+"""Time between two heartbeats, and two reports, of an idle device. Mobile networks forget silent connections after some minutes."""
 MAX_AMOUNT = 1e6
 Amount = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_AMOUNT)]
 """Seconds or joules. The limit keeps sums finite."""
@@ -49,8 +52,22 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return device_s, self.transfer_s[0], edge_s, self.transfer_s[1], cloud_s
 
 
+class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """How a request got its decision."""
+
+    observation: Observation
+    """The first one, if the request was decided again."""
+    reason: Reason
+    digest: Digest = ""
+    """The device's bundle that had the request; empty if a controller was asked."""
+    turn: Count | None = None
+    """The number of the turn, if the request belongs to a trial."""
+    age_s: Amount = 0.0
+    """Time from the observation to the report."""
+
+
 class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Device to its controller: the requests that have ended since the last report, and the present state. It has no answer."""
+    """Device to its controller: the requests that have ended since the last report, and the present state. The answer is a Rollout."""
 
     name: Name
     emulated: bool
@@ -58,6 +75,16 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The device, then the tiers above that it reaches."""
     links: Annotated[tuple[LinkView, ...], msgspec.Meta(max_length=2)]
     ended: Annotated[tuple[Ended, ...], msgspec.Meta(max_length=MAX_ENDED)]
+    origins: Annotated[tuple[DecisionOrigin, ...], msgspec.Meta(max_length=MAX_ENDED)] = ()
+    """Of the ended requests that had an observation."""
+    policy: PolicyView = PolicyView()
+    is_idle: bool = False
+    """Whether the next report may take IDLE_PERIOD_S."""
+
+    @property
+    def origins_by_id(self) -> dict[int, DecisionOrigin]:
+        """Request id -> the origin of its decision."""
+        return {origin.observation.request_id: origin for origin in self.origins}
 
 
 class Drift(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from drlctl.runtime.messages.common import (
     DecidedBy,
     Fraction,
     NotNegative,
+    Reason,
     Reused,
     Status,
     Tier,
@@ -67,7 +68,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     model: str
     deadline_s: float
     decision: Decision | None = None
-    """The client's own decision; None: the device asks its controller."""
+    """The client's own decision; None: the device's policy decides, or its controller."""
     waited_s: float = 0.0
     """Time since the intended arrival, for open-loop clients that are late."""
     tenant: str = ""
@@ -98,6 +99,7 @@ class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     request_id: int
     decision: Decision
     decided_by: DecidedBy = "controller"
+    reason: Reason = "policy"
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -217,7 +219,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     preprocess_s: float = 0.0
     """Checking the input before the decision."""
     decision_s: float = 0.0
-    """Waiting for the decision of the controller or the fallback."""
+    """The decision: the time of the device's policy, or the wait for a controller."""
     queue_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Waiting for the compute worker, per tier."""
     compute_s: tuple[float, float, float] = (0.0, 0.0, 0.0)

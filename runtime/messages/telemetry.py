@@ -57,7 +57,7 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """A link as the device sees it, estimated from acknowledged transfers and pings."""
 
     rate_bytes_per_s: NotNegative
-    """Upward rate, estimated from the last acknowledged payload."""
+    """Upward rate, estimated from acknowledged payloads."""
     delay_s: NotNegative
     """Estimated one-way delay of a small message."""
     outstanding_bytes: NotNegative

@@ -13,7 +13,6 @@ from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.decider import Fallback
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.node.machine import NodeMachine
@@ -25,6 +24,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream, MakeLink
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 from drlctl.runtime.transport.link_rates import check_rate
@@ -42,6 +42,7 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     fixed_fractions: dict[str, dict[str, float]] = {}
     """By model and variant, if the node forms batches (runtime/inference/batch_cost.py)."""
     difficulty: Mapping[str, DifficultyPredictor] = {}
+    policy: DevicePolicy | None = None
     fallback: Fallback | None = None
     trusts: Callable[[str], bool] = lambda address: False
     """Whether the node may use an edge that others name."""
@@ -77,6 +78,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         topology,
         edges=EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts) if node.peers.up else None,
         controller=config.controller,
+        policy=equipment.policy,
         fallback=equipment.fallback,
         streams=Streams(tier.filter) if tier.filter is not None else None,
         difficulty=equipment.difficulty,

@@ -52,6 +52,10 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Edge only: addresses of the edges to which it may offload work."""
     controller: str = ""
     """Device only: address of the controller for clients without an episode."""
+    bundle: FilePath = ""
+    """Device only, used by `drlctl node`: the policy with which it decides until its controller gives it one."""
+    policy_dir: FilePath = ""
+    """Device only, used by `drlctl node`: folder that keeps its controller's policy for the next start; empty: none is kept."""
     cost_model: FilePath = ""
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
     max_similarity: Fraction = 1.0
@@ -68,6 +72,8 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
         check_listen(self.listen, self.insecure, self.keys)
         if (self.other_edges or self.discover) and self.tier != "device":
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
+        if (self.controller or self.bundle) and self.tier != "device":
+            raise InvalidConfig(f"only a device takes --controller or --bundle; this node is the {self.tier}")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.neighbours and self.tier != "edge":
@@ -81,6 +87,11 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     def above(self) -> tuple[str, ...]:
         """All addresses of nodes above, the preferred first."""
         return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
+
+    @property
+    def origin(self) -> str:
+        """The node and the sources of its models. A node uses the models of an earlier start only if this is the same."""
+        return " ".join((self.name, *sorted(self.above)))
 
 
 def load_node_config(path: Path) -> NodeConfig:
@@ -102,7 +113,7 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     Devices are attached to the edges in turn. Edges are neighbours if the topology lets them offload work.
     """
     edges = [node_name("edge", index) for index in range(device.topology.num_edges)]
-    server = msgspec.structs.replace(device, controller="", cost_model="")
+    server = msgspec.structs.replace(device, controller="", bundle="", policy_dir="", cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
     for name in edges:
         neighbours = tuple(other for other in edges if other != name and device.topology.edge.handover is not None)

@@ -37,17 +37,18 @@ from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.device.decider import Fallback
 from drlctl.runtime.node.provision import Provision, provide
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.model_loader import ModelLoader
+from drlctl.runtime.node.workers.policy_loader import PolicyLoader
 from drlctl.runtime.node.workers.service_copier import ServiceCopier
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
+from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
@@ -68,16 +69,17 @@ def _trust(config: NodeConfig) -> Callable[[str], bool]:
     return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
 
 
-def _equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None) -> Equipment:
+def _equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None) -> Equipment:
     batching = config.topology.tier(config.tier).batching
     if not provision.in_memory and batching.max_batch > 1 and batching.fixed_fraction is None:
         raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
     return Equipment(
-        models=HostedModels([engine.manifest for engine in provision.engines.values()]),
+        models=HostedModels(provision.models),
         manifests=provision.manifests,
         model_memory=provision.model_memory,
         fixed_fractions={name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
         difficulty=_difficulty(config),
+        policy=policies.first(provision.models) if policies is not None else None,
         fallback=fallback,
         trusts=_trust(config),
         processor=describe_processor(),
@@ -107,8 +109,12 @@ class NodeLoop:
         fallback: Fallback | None = None,
         on_status: Callable[[StatusReport], None] | None = None,
         on_outcome: Callable[[Outcome], None] | None = None,
+        policies: PolicyStore | None = None,
     ) -> None:
-        """`on_status` gets the status once a second, and when it stops; `on_outcome` each outcome, once sent. Both must be quick."""
+        """`on_status` gets the status once a second, and when it stops; `on_outcome` each outcome, once sent. Both must be quick.
+
+        `policies`: None if the node runs no learned policy.
+        """
         self._config = config
         self._on_status = on_status
         self._on_outcome = on_outcome
@@ -125,14 +131,15 @@ class NodeLoop:
             wake = self._waker.wake
             self._browser = stack.enter_context(closing(Browser(_trust(config), wake))) if config.discover else None
             above = self._known_edges if config.discover or config.other_edges else config.upstream
-            provision = provide(config, config.tier, tier.model_memory_bytes, context, above, tier.provider_order)
+            provision = provide(config, config.tier, tier.model_memory_bytes, context, above, tier.provider_order, config.origin)
             self._engines = provision.engines
-            self.machine = build_machine(config, _equipment(config, provision, fallback))
+            self.machine = build_machine(config, _equipment(config, provision, fallback, policies))
             self._permissions = Permissions(config.tier, {file.sha256 for file in provision.manifests.values()}, context.keyring)
-            self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions)))
+            self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._model_loader = stack.enter_context(closing(ModelLoader(self._engines, provision.store, wake)))
+            self._policy_loader = stack.enter_context(closing(PolicyLoader(policies, provision.models, wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._copier = stack.enter_context(closing(ServiceCopier(context, provision, tier, wake)))
@@ -186,6 +193,7 @@ class NodeLoop:
             self._take(self._worker.done)
             self._take(self._inspector.done)
             self._take(self._model_loader.done)
+            self._take(self._policy_loader.done)
             while self._trainer.done:
                 self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
             if self._copier.done:
@@ -236,16 +244,19 @@ class NodeLoop:
 
     def _tick(self) -> None:
         at_s = time.perf_counter()
-        if at_s >= self._next_memory_s:
-            self._next_memory_s = at_s + 1.0
-            if self._browser is not None:
-                self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
-            self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers()))
-            self._publish(at_s)
-        elif at_s >= self.machine.next_tick_at_s:
-            for event in self._sockets.moving(at_s):
-                self._handle(event)
+        is_new_second = at_s >= self._next_memory_s
+        if not is_new_second and at_s < self.machine.next_tick_at_s:
+            return
+        for event in self._sockets.moving(at_s):
+            self._handle(event)
+        if not is_new_second:
             self._handle(events.Tick(at_s=at_s))
+            return
+        self._next_memory_s = at_s + 1.0
+        if self._browser is not None:
+            self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
+        self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers()))
+        self._publish(at_s)
 
     def _publish(self, at_s: float) -> None:
         if self._on_status is not None:
@@ -276,6 +287,8 @@ class NodeLoop:
                 self._inspector.submit(instruction)
             case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart():
                 self._model_loader.submit(instruction)
+            case events.LoadPolicy() | events.SavePolicy():
+                self._policy_loader.submit(instruction)
             case events.Connect():
                 for rejected in self._sockets.connect(instruction):
                     self._handle(rejected)
@@ -331,13 +344,14 @@ def run_node(
     on_status: Callable[[StatusReport], None] | None = None,
     http: str = "",
     on_outcome: Callable[[Outcome], None] | None = None,
+    policies: PolicyStore | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
-    `on_status` and `on_outcome` as in Node. `http`: address of its status pages, which the ready line tells.
+    `on_status`, `on_outcome` and `policies` as in NodeLoop. `http`: address of its status pages, which the ready line tells.
     """
     require_posix()
-    with NodeLoop(config, fallback, on_status, on_outcome) as node, stopping_on_signals(node):
+    with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node):
         ready = {
             "ready": True,
             "name": config.name,

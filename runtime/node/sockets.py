@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 DRAIN_MESSAGES = 64
 """Most messages that are read from one socket before the others are read."""
+REPLACE_AFTER_S = 10.0
+"""A connection is replaced when its peer has been lost for this long."""
 
 
 class _Outgoing(NamedTuple):
@@ -30,7 +32,9 @@ class _Outgoing(NamedTuple):
 class NodeSockets:
     """The socket on which a node listens, and one for each peer and controller. Call `close` at the end."""
 
-    def __init__(self, context: Context, listen: str, permissions: Permissions) -> None:
+    def __init__(self, context: Context, listen: str, permissions: Permissions, silence_s: float) -> None:
+        """`silence_s`: the silence after which a peer counts as lost."""
+        self._replace_after_s = silence_s + REPLACE_AFTER_S
         self.router = context.router(listen)
         self.poller = Poller([self.router])
         self._context = context
@@ -41,7 +45,7 @@ class NodeSockets:
 
     def add(self, source: Source, address: bytes) -> None:
         """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
-        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=source != "controller")
+        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True)
         for endpoint in _endpoints(dealer):
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
             self.poller.add(endpoint)
@@ -97,7 +101,7 @@ class NodeSockets:
                 yield self._event("down", *received)
         elif endpoint in self._by_endpoint:  # else an earlier event has closed it
             source, address, dealer = self._by_endpoint[endpoint]
-            change = dealer.monitor.next()[0] if dealer.monitor is not None and endpoint is dealer.monitor else None
+            change = dealer.next_change() if endpoint is dealer.monitor else None
             for _ in range(DRAIN_MESSAGES if change in (None, "closed") else 0):  # answers may have arrived before the end
                 if (frames := dealer.recv()) is None:
                     break
@@ -106,8 +110,8 @@ class NodeSockets:
                 yield ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter())
 
     def moving(self, at_s: float) -> list[ConnectionChanged]:
-        """An event for each connection to a peer that is moving a large message."""
-        moving = [key for key, dealer in self._dealers.items() if dealer.monitor is not None and dealer.is_moving()]
+        """Look at all connections, and return an event for each that is moving a message."""
+        moving = [key for key, dealer in self._dealers.items() if dealer.look(self._replace_after_s, at_s)]
         return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
 
     def _event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected:

@@ -16,7 +16,8 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Message, NotHereReason
+from drlctl.runtime.messages import Message, NotHereReason, PolicyRef
+from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import seal
@@ -151,6 +152,22 @@ class TrainerDone(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
 
 
+class PolicyLoaded(msgspec.Struct, frozen=True, kw_only=True):
+    """A LoadPolicy has succeeded or failed."""
+
+    ref: PolicyRef
+    policy: DevicePolicy | None
+    at_s: float
+    error: str = ""
+
+
+class PolicySaved(msgspec.Struct, frozen=True, kw_only=True):
+    """A SavePolicy has succeeded or failed."""
+
+    at_s: float
+    error: str = ""
+
+
 class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
     """A socket refused a Send: there is no connection, or its queue is full."""
 
@@ -160,7 +177,7 @@ class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection to the node above or to a neighbour was opened or closed, or moves a message that has not arrived completely."""
+    """A connection to a peer or a controller was opened or closed, or moves a message that has not arrived completely."""
 
     source: Source
     change: Literal["opened", "closed", "moving"]
@@ -235,6 +252,8 @@ Event = (
     | FileKept
     | PartRead
     | TrainerDone
+    | PolicyLoaded
+    | PolicySaved
     | Undelivered
     | ConnectionChanged
     | Announced
@@ -356,6 +375,20 @@ class ReadPart(msgspec.Struct, frozen=True, kw_only=True):
     """The file was already fetched for this part, and is not fetched again."""
 
 
+class LoadPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """Verify the files of a bundle that the controller has sent, and make its policy ready."""
+
+    ref: PolicyRef
+    files: tuple[bytes, ...]
+
+
+class SavePolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """Keep the device's policy for its next start."""
+
+    policy: DevicePolicy | None
+    """None: the device has none any more."""
+
+
 class Connect(msgspec.Struct, frozen=True, kw_only=True):
     """Connect to the edges, or the controllers, at these addresses, and disconnect from all others of them."""
 
@@ -405,6 +438,8 @@ Instruction = (
     | Unload
     | KeepFile
     | ReadPart
+    | LoadPolicy
+    | SavePolicy
     | Connect
     | CopyService
     | TrainingTask

@@ -14,6 +14,7 @@ from drlctl.runtime.keys.identity import curve_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
+    BundleFound,
     CacheQuery,
     ChunkQuery,
     Contribution,
@@ -36,6 +37,7 @@ from drlctl.runtime.messages import (
     Redirect,
     Refused,
     Revealed,
+    Rollout,
     SetTau,
     SplitStep,
     StartEpisode,
@@ -67,7 +69,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 }
 """Role -> messages that its holder may send to a node."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
-_DECISIONS = frozenset((Decided, Refused))
+_OF_CONTROLLERS = frozenset((Decided, Refused, Rollout, BundleFound))
 
 
 class Permissions:
@@ -103,7 +105,7 @@ class Permissions:
 
     def _refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         if source == "controller":
-            return "" if type(message) in _DECISIONS else f"a controller may not send {type(message).__name__}"
+            return "" if type(message) in _OF_CONTROLLERS else f"a controller may not send {type(message).__name__}"
         if source != "down":
             return f"only nodes below and clients may send {type(message).__name__}" if type(message) in _COMMANDS else ""
         return "" if self._keyring is None else self._refusal_by_key(message, sender, self._keyring)

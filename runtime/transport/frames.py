@@ -1,6 +1,6 @@
 """The wire format: messages and tensors as frames, without pickle.
 
-    frame 0   magic b"drl3" + MessagePack of [message, tensor specs], with [codec, tensor headers] appended unless it is identity
+    frame 0   magic b"drl4" + MessagePack of [message, tensor specs], with [codec, tensor headers] appended unless it is identity
     frame 1+  one tensor each: its raw bytes in C order, or the codec's output (runtime/transport/codecs)
 
 Decoding returns a valid message or raises MalformedMessage, whatever a peer sends. Sizes are checked before memory is allocated, and

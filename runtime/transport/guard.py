@@ -8,25 +8,24 @@ Each frame takes at least 64 bytes of memory, but without encryption only 2 byte
 connection if the process grows by more than two messages while it receives one.
 
 Each connection needs a file descriptor. Before they run out, the connection that has been silent for longest is closed.
+
+libzmq leaves a connection with a refused key open until its handshake times out, which must take long for the sake of slow links.
+The guard closes it after a time that fits its round trip. The peer then tries again, and gets in soon after its key is allowed.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import mmap
 import os
-import socket
-import struct
 import sys
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.runtime.transport.tcp import Traffic, abort, traffic
 
 log = logging.getLogger(__name__)
 
@@ -37,10 +36,12 @@ WARN_S = 60.0
 CHECK_S, HURRIED_CHECK_S = 0.05, 0.01
 """Time between two checks, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per millisecond."""
 LARGE_BYTES = 1024 * 1024
+HANDSHAKE_S = 2.0
+"""Time for a handshake with keys, beside its round trips."""
+WELCOME_BYTES = 64 + 170
+"""Bytes that a server has sent before it admits a key: its greeting and WELCOME. Source: RFC 23 and RFC 26 of ZeroMQ."""
 RESERVED_FRACTION = 0.25
 """Share of the descriptors that stays free for the process's own files and sockets, such as those to controllers."""
-_TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI88xQQ4xII76xI")
-"""Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 
 
 @dataclass(slots=True)
@@ -117,13 +118,16 @@ class ConnectionGuard:
         heard_fds = {self._fds.get(peer) for peer in heard}
         unfinished = {-1: 0}
         for fd, connection in list(self._connections.items()):
-            num_bytes = traffic(fd).received_bytes
+            counts = traffic(fd)
+            num_bytes = counts.received_bytes
             if fd in heard_fds:
                 connection.heard_at_s = now_s
                 connection.num_bytes = num_bytes
                 connection.is_used = True
             elif num_bytes - connection.num_bytes > MAX_UNFINISHED_BYTES:
                 log.warning("closed a connection after %d bytes without the end of a message", num_bytes - connection.num_bytes)
+                self._close(fd)
+            elif self._is_encrypted and _is_stuck(counts, now_s - connection.heard_at_s):
                 self._close(fd)
             else:
                 unfinished[fd] = num_bytes - connection.num_bytes
@@ -146,47 +150,13 @@ class ConnectionGuard:
         return self._connections[fd].is_used, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
-        """Shut a connection down. libzmq then closes its descriptor, which resets the connection."""
         self.closed(fd)
-        with contextlib.suppress(OSError), _borrowed(fd) as connection:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            connection.shutdown(socket.SHUT_RDWR)
+        abort(fd)
 
 
-@contextlib.contextmanager
-def _borrowed(fd: int) -> Iterator[socket.socket]:
-    """libzmq's socket as one of Python, which does not close it."""
-    connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=fd)
-    try:
-        yield connection
-    finally:
-        connection.detach()
-
-
-class Traffic(NamedTuple):
-    """What the kernel knows about a TCP connection. Zeros for other connections, and for counts that a system does not have."""
-
-    after_gap_sent: int = 0
-    """Packets that the other side has received after one that it lacks."""
-    acknowledged_bytes: int = 0
-    received_bytes: int = 0
-    received: int = 0
-    """Packets received, acknowledgements included."""
-    unsent_bytes: int = 0
-    after_gap_received: int = 0
-    """Packets received after one that is missing."""
-
-
-def traffic(fd: int) -> Traffic:
-    """The present counts of a connection. `fd`: -1 if there is none."""
-    if fd < 0 or sys.platform != "linux":
-        return Traffic()
-    try:
-        with _borrowed(fd) as connection:
-            info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FORMAT.size)
-    except OSError:
-        return Traffic()  # not TCP, or closed since
-    return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))
+def _is_stuck(counts: Traffic, age_s: float) -> bool:
+    """Whether a connection with keys has not been admitted in time. False if the system does not count its bytes."""
+    return 0 < counts.acknowledged_bytes <= WELCOME_BYTES and age_s > HANDSHAKE_S + 2 * counts.allowance_s
 
 
 def memory_bytes() -> int:

@@ -18,6 +18,7 @@ import numpy as np
 
 from drlctl.runtime.messages import NOBODY, client_of
 from drlctl.runtime.transport.link_rates import GRID_S, RateConfig, check_rate, draw_trace, one_jitter_fraction
+from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter
 
 REQUEST_ID_BITS = 20
 """Number of low bits of a request id that count within its episode. Jitter depends only on them, so that it repeats in each episode."""
@@ -157,17 +158,14 @@ class EmulatedLink:
 class LinkEstimator:
     """Estimates the rate and the delay of a link at its sender.
 
-    The delay is half the shortest recent ping time. The rate is that of the last acknowledged payload. Emulated links report its
-    transmission time, as a modem does. On real links it is the time from when the link was free until the acknowledgement, minus the
-    delay in both directions.
+    The delay is half the shortest recent ping time. An emulated link reports each payload's transmission time, as a modem does, and
+    the rate is that of the last one. On a real link, it comes from many acknowledgements (rate_filter.py).
     """
 
     UNKNOWN_RATE_BYTES_PER_S = 1e6
     """Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
     DELAY_MEMORY = 0.05
     """How fast the shortest ping time moves towards longer ones, per ping."""
-    SHORTEST_S = 1e-5
-    """Shorter transfer times are clock noise."""
     JITTER_S = 0.05
     """A small payload can take this long on a fast link, so that is no reason for a probe."""
     LARGE_LASTS_S = 10.0
@@ -186,7 +184,8 @@ class LinkEstimator:
         self.is_current = False
         """Whether the rate has been measured since the last restart of the link."""
         self.has_dropped = False
-        """Whether the last rate of a real link was less than half of the one before. One lost packet can cause that."""
+        """Whether the last payload on a real link took more than twice as long as expected. One lost packet can cause that."""
+        self._filter = RateFilter()
         self._sent: dict[int, tuple[float, int, float | None]] = {}
         self._busy_until_s = -math.inf
         self._pinged = False
@@ -201,24 +200,31 @@ class LinkEstimator:
         if entry is None:
             return
         sent_at_s, num_bytes, sending_s = entry
-        is_current = True
-        if sending_s is None:
-            arrived_at_s = at_s - 2 * self.delay_s  # of payload and acknowledgement
-            sending_s = arrived_at_s - max(sent_at_s, self._busy_until_s)
-            self._busy_until_s = max(arrived_at_s, self._busy_until_s)
-            if num_bytes >= PROBE_BYTES:
-                self._large_at_s = at_s
-            elif self._large_at_s is not None:
-                if at_s - self._large_at_s < self.LARGE_LASTS_S:
-                    self.has_dropped |= sending_s > max(2 * PROBE_BYTES / self.rate_bytes_per_s, self.JITTER_S)
-                    self._last = (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
-                    return
-                is_current = False  # the link has had no gap for a probe
-            self.has_dropped = self.measured_at_s is not None and sending_s > 2 * num_bytes / self.rate_bytes_per_s
-        self.rate_bytes_per_s = num_bytes / max(sending_s, self.SHORTEST_S)
+        if sending_s is not None:
+            self._measured(num_bytes, max(sending_s, SHORTEST_S), at_s)
+            return
+        arrived_at_s = at_s - self._filter.round_trip_s  # as if the link had no delay
+        sending_s = arrived_at_s - max(sent_at_s, self._busy_until_s)
+        self._busy_until_s = max(arrived_at_s, self._busy_until_s)
+        is_large = num_bytes >= PROBE_BYTES
+        if is_large:
+            self._large_at_s = at_s
+        elif self._large_at_s is not None and at_s - self._large_at_s < self.LARGE_LASTS_S:
+            self.has_dropped |= sending_s > max(2 * PROBE_BYTES / self.rate_bytes_per_s, self.JITTER_S)
+            self._last = (at_s, num_bytes, max(sending_s, SHORTEST_S))
+            return
+        expected_s = num_bytes / self.rate_bytes_per_s
+        self._filter.add(num_bytes, sending_s, at_s)
+        estimated_s = num_bytes * self._filter.s_per_byte
+        self.has_dropped = self.measured_at_s is not None and (sending_s if self._filter.has_doubt else estimated_s) > 2 * expected_s
+        self._measured(num_bytes, estimated_s, at_s)
+        self.is_current = is_large or self._large_at_s is None  # else the link has had no gap for a probe
+
+    def _measured(self, num_bytes: int, sending_s: float, at_s: float) -> None:
+        self.rate_bytes_per_s = num_bytes / sending_s
         self.measured_at_s = at_s
-        self.is_current = is_current
-        self._last = (at_s, num_bytes, max(sending_s, self.SHORTEST_S))
+        self.is_current = True
+        self._last = (at_s, num_bytes, sending_s)
 
     def overdue_s(self, at_s: float) -> float:
         """How late the acknowledgement of the oldest payload is by the estimates; 0 without payloads."""
@@ -237,12 +243,20 @@ class LinkEstimator:
         """When the last payload of any size was acknowledged."""
         return self._last[0]
 
+    def wake(self, measured_at_s: float) -> None:
+        """After a pause, the rate must be measured again. Until then the last one counts as measured at this time, or later."""
+        self.is_current = False
+        if self.measured_at_s is not None:
+            self.measured_at_s = max(self.measured_at_s, measured_at_s)
+
     def forget(self, transfer_id: int) -> None:
         """The payload will not be acknowledged."""
         self._sent.pop(transfer_id, None)
 
-    def on_pong(self, round_trip_s: float) -> None:
-        """A ping was answered."""
+    def on_pong(self, round_trip_s: float, *, was_alone: bool = True) -> None:
+        """A ping was answered. `was_alone`: whether no payload was on the link before it."""
+        if was_alone:
+            self._filter.on_ping(max(round_trip_s, 0.0))
         half_s = max(round_trip_s, 0.0) / 2
         if not self._pinged or half_s < self.delay_s:
             self._round_trip_s = self._round_trip_s if self._pinged else round_trip_s

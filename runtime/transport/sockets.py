@@ -12,6 +12,7 @@ import errno
 import ipaddress
 import itertools
 import logging
+import math
 import socket
 import threading
 from collections.abc import Iterator, Sequence
@@ -29,36 +30,40 @@ from drlctl.runtime.transport.authentication import Gatekeeper, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import MAX_FRAMES
-from drlctl.runtime.transport.guard import ConnectionGuard, Traffic, traffic
+from drlctl.runtime.transport.guard import ConnectionGuard
+from drlctl.runtime.transport.tcp import UNACKNOWLEDGED_S, ConnectionProgress, abort, limit_unacknowledged, needs_ipv6, traffic
 
 log = logging.getLogger(__name__)
 
 HIGH_WATER_MESSAGES = 1000
 """Messages queued per peer and direction before a send is refused."""
 MAX_PORT = 65535
-HANDSHAKE_MS = 2000
+HANDSHAKE_MS = 20_000
+"""A handshake with keys takes three round trips. One takes 0.6 s by satellite, and 4 s behind the full buffer of a modem."""
 LINGER_MS = 200
 RECONNECT_MS = 20
 RECONNECT_MAX_MS = 250
-CONNECT_TIMEOUT_MS = 1500
+CONNECT_TIMEOUT_MS = 5000
 """Time after which another attempt to connect starts. The system repeats the first packet after 1 s, and then ever more rarely."""
-UNACKNOWLEDGED_MS = 1400
-"""Time after which a connection is replaced if the other host's system acknowledges nothing."""
-HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 1000, 10_000
-"""Time between heartbeats, and the time without an answer after which the connection is closed. A dealer then reconnects."""
-HEARTBEAT_BYTES = 128
-"""Most bytes of heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
+UNACKNOWLEDGED_MS = 30_000
+"""Time after which a connection ends if the other host's system acknowledges nothing. A watched one gets a shorter time (tcp.py)."""
+HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
+"""Time between libzmq's heartbeats, and the time without an answer after which the connection is closed. A dealer then reconnects.
+
+They keep the entries of routers and firewalls alive, and are rare, because each one wakes the radio of an idle device."""
 PART_BYTES = 1024 * 1024
 """Frames of this size or more are sent in parts of this size. A shorter part, possibly empty, ends the frame.
 
 libzmq counts only complete parts as signs of life, so a frame that takes longer than HEARTBEAT_TIMEOUT_MS would never arrive.
-In parts of this size it arrives on links of 0.9 Mbit/s or more."""
+In parts of this size it arrives on links of 0.1 Mbit/s or more."""
 CURVE_BYTES = 33
 """Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them. Source: RFC 26 of ZeroMQ, MESSAGE."""
 MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
 """More than the largest message has. The rest of a longer one is thrown away, which takes a microsecond for each part."""
 COPY_BELOW_BYTES = 65536
 """Smaller frames are copied, which is faster. Larger ones are sent without a copy, and their buffers must not change."""
+
+Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 """As integers, because pyzmq's multipart functions combine enumeration members for every frame, which takes longer than sending it."""
@@ -84,14 +89,24 @@ def is_local(address: str) -> bool:
 
     Interface names and `*` count as reachable by others. An invalid address counts as local, because it reaches nobody.
     """
-    scheme, separator, place = split_address(address)[0].partition("://")
+    scheme, separator, _ = address.partition("://")
     if not separator or scheme in {"ipc", "inproc"}:
         return True
-    host = place.rpartition(":")[0].strip("[]")
+    host = host_of(address)
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def host_of(address: str) -> str:
+    """The HOST of `tcp://KEY@HOST:PORT` or `http://HOST:PORT`, without the brackets of IPv6."""
+    return split_address(address)[0].partition("://")[2].rpartition(":")[0].strip("[]")
+
+
+def is_wildcard(address: str) -> bool:
+    """Whether an address means all interfaces of the host that listens, so that others cannot connect to it."""
+    return host_of(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
 
 def find_keys(keys: Path | None, insecure: bool, *addresses: str) -> Path | None:
@@ -178,6 +193,7 @@ class Router:
             self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+            self._socket.setsockopt(zmq.IPV6, ":" in host_of(address))
             if keyring is not None:
                 self._gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))
             monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
@@ -246,6 +262,7 @@ class Dealer:
         self._key = curve_key(key) if keyring is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
+        self._socket.setsockopt(zmq.IPV6, place.startswith("tcp://") and needs_ipv6(host_of(place)))
         if keyring is not None:
             use_keys(self._socket, keyring.own, self._key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED) if is_watched else None
@@ -256,9 +273,9 @@ class Dealer:
             self.close()
             raise
         self.address = address
-        self._traffic = Traffic()
-        self._is_new = False
-        """Whether a message has arrived since the last look at the traffic."""
+        self._progress = ConnectionProgress()
+        self._unacknowledged_s = 0.0
+        """The limit that was set for the present connection."""
 
     @property
     def _is_revoked(self) -> bool:
@@ -268,29 +285,43 @@ class Dealer:
     def recv(self) -> list[Frame] | None:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
         frames = None if self._socket.closed else _recv(self._socket)
-        self._is_new |= frames is not None
+        if frames is not None:
+            self._progress.received()
         return None if frames is None or self._is_revoked else frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
         """Queue a message; False if the peer is not connected, its key was revoked, or its queue is full."""
-        return not self._is_revoked and _send(self._socket, frames)
+        is_sent = not self._is_revoked and _send(self._socket, frames)
+        if is_sent:
+            self._progress.sent(sum(map(len, frames)))
+        return is_sent
 
-    def is_moving(self) -> bool:
-        """Whether the watched connection carries what its other side has sent, but no complete message has arrived since the last call.
+    def next_change(self) -> Change:
+        """The next event of the monitor, which must have one."""
+        assert self.monitor is not None, "only a watched socket has changes"
+        change = self.monitor.next()[0]
+        if change in ("opened", "closed"):
+            self._progress = ConnectionProgress()
+            self._unacknowledged_s = 0.0
+        return change
 
-        It has moved a part of a large message, or packets wait for a lost one that is sent again.
+    def look(self, silence_s: float, at_s: float) -> bool:
+        """Whether the watched connection has moved since the last call, as in `ConnectionProgress.look`. Call it often.
+
+        It fits the connection's time limits to its round trips. If a message has had no answer for `silence_s`, a new connection
+        replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
-        if self.monitor is None:
+        if self.monitor is None or self.monitor.fd < 0:
             return False
         now = traffic(self.monitor.fd)
-        before = self._traffic
-        is_new = self._is_new
-        self._traffic = now
-        self._is_new = False
-        has_part = not is_new and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
-        is_taken = now.unsent_bytes > 0 and now.acknowledged_bytes > before.acknowledged_bytes
-        has_gap = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
-        return has_part or is_taken or has_gap
+        is_moving = self._progress.look(now, at_s)
+        limit_s = UNACKNOWLEDGED_S + now.allowance_s
+        if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
+            limit_unacknowledged(self.monitor.fd, limit_s)
+            self._unacknowledged_s = limit_s
+        if self._progress.is_silent(silence_s, at_s) and not self.monitor.wait(0.0):  # else the descriptor may be another's by now
+            abort(self.monitor.fd)
+        return is_moving
 
     def close(self) -> None:
         """Close the socket. Safe to call twice."""
@@ -315,14 +346,14 @@ class Monitor:
         """Whether there is an event within `timeout_s`. None waits without a limit."""
         return bool(self._socket.poll(None if timeout_s is None else int(timeout_s * 1000)))
 
-    def next(self) -> tuple[Literal["opened", "closed", "stopped", "other"], int]:
+    def next(self) -> tuple[Change, int]:
         """The next event and the connection's file descriptor."""
         event = recv_monitor_message(self._socket)
         kind = event["event"]
         value = int(event["value"])
         if kind in {zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED}:
             self.fd = value if kind == zmq.EVENT_CONNECTED else -1
-        names: dict[int, Literal["opened", "closed", "stopped"]] = {
+        names: dict[int, Change] = {
             self._opened: "opened",
             zmq.EVENT_DISCONNECTED: "closed",
             zmq.EVENT_MONITOR_STOPPED: "stopped",

@@ -19,8 +19,9 @@ from typing import IO, Any
 import msgspec
 
 from drlctl.runtime.messages import Message, Observation
+from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.frames import from_frames, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
 
 START_LIMIT_S = 30.0
@@ -133,6 +134,11 @@ class Asker:
         if frames is None and self._poller.wait(limit_s):
             frames = self.dealer.recv()
         return None if frames is None else from_frames(frames)[0]
+
+    def receive_sealed(self) -> tuple[Message, Payload]:
+        """The next message with its tensors."""
+        assert self._poller.wait(ANSWER_LIMIT_S), "no answer in time"
+        return unseal(self.dealer.recv())
 
     def ask(self, message: Message) -> Message:
         """Send a message and return the reply."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -34,6 +34,7 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
@@ -89,7 +90,7 @@ class FixedFallback:
     def check_version(self, manifest: Manifest) -> None:
         return None
 
-    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
+    def read(self, report: DeviceReport, at_s: float) -> None:
         return None
 
 
@@ -143,6 +144,7 @@ def make_device(
     upstream: bool = True,
     fallback: Decide | None = None,
     controller: bool = False,
+    policy: DevicePolicy | None = None,
     max_in_flight: int = 4,
     radio_power: RadioPower | None = None,
     manifest: Manifest | None = None,
@@ -159,6 +161,7 @@ def make_device(
         radio_power=radio_power or RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
         fallback=FixedFallback(fallback) if fallback is not None else None,
         controller=CONTROLLER.decode() if controller else "",
+        policy=policy,
     )
     if upstream:
         hear_from_above(device, 0.6)

@@ -13,9 +13,9 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.serving.controller.decisions import LoadedPolicy, prepare, prepare_policy
 from drlctl.serving.controller.newest import check_newest, remember
 from drlctl.serving.controller.recorder import CANDIDATE_NAME
+from drlctl.serving.decisions import LoadedPolicy, prepare, prepare_policy
 from drlctl.serving.fallback import load_cost_model
 
 CLOCK_ERROR = timedelta(minutes=10)

@@ -1,6 +1,6 @@
 """The controller daemon: sockets, signals and HTTP around `Supervisor`.
 
-    one thread    poll > up to BATCH messages, each: decode, decide, answer > apply a finished reload > poll
+    one thread    poll > up to BATCH messages, each: decode, read or decide, answer > tell the devices of a change > poll
     SIGHUP        a worker thread loads and verifies the bundle; the loop swaps it in between two messages
     each second   that thread looks for a new bundle of the learner
     SIGTERM       reports not ready, answers queued messages, and stops when there are no more, or after the grace period
@@ -18,13 +18,14 @@ import os
 import platform
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from types import FrameType
 from typing import Literal
 
 import msgspec
+import numpy as np
 
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.catalogue import decisions_digest
@@ -32,16 +33,27 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.messages import ControllerReport, DeviceReport, Message, Observation, Ping, Pong, Refused, StatusQuery
+from drlctl.runtime.messages import (
+    BundleFound,
+    BundleQuery,
+    ControllerReport,
+    DeviceReport,
+    Message,
+    Observation,
+    Ping,
+    Pong,
+    Refused,
+    StatusQuery,
+)
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames, unseal
-from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen
+from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen, is_wildcard
 from drlctl.serving.controller.bundle_source import BundleSource
-from drlctl.serving.controller.decisions import LoadedPolicy
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorder
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.http_status import PagesConfig
@@ -62,9 +74,9 @@ CHECK_S = 1.0
 """Time between two looks for silent devices and for a learner's bundle."""
 LOG_EVERY_S = 60.0
 MAX_KEPT_BYTES = 4096
-"""Larger observations are answered but not kept, so that they cannot fill the memory.  Usual ones have less than 1,000 bytes."""
+"""The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
 REPORTED_DEVICES = 8
-"""Most drifting devices that `drlctl status` is told about.  /status has all."""
+"""Most drifting or troubled devices that `drlctl status` is told about.  /status has all."""
 
 Author = Literal["operator", "learner"]
 
@@ -128,6 +140,8 @@ class Daemon:
         self._recorder = Recorder(config.learning) if config.learning is not None else None
         self._supervisor = Supervisor(loaded, self.metrics, others, config.max_drift, self._recorder)
         self._catalogue = decisions_digest(loaded.cost_model.decisions)
+        self._rollout = self._supervisor.rollout()
+        """As the devices were last told."""
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
@@ -150,7 +164,7 @@ class Daemon:
             context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
             router = stack.enter_context(contextlib.closing(context.router(self._config.listen)))
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
-            self._page = http.address.replace("//0.0.0.0:", f"//{platform.node()}:") if http else ""
+            self._page = _for_others(http.address) if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})
@@ -158,7 +172,7 @@ class Daemon:
             gc.collect()
             gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
             self._loop(router, poller, parent)
-            log.info("stopped after %s", self.metrics.totals() or "no request")
+            log.info("stopped after %s", self.metrics.decisions.totals() or self.metrics.answers.totals() or "no request")
         return 0
 
     # ------------------------------------------------------------ status pages
@@ -179,7 +193,9 @@ class Daemon:
             "pid": os.getpid(),
             **self._identity(),
             "last_reload": self._last_reload,
-            "answers": self.metrics.totals(),
+            "decisions": self.metrics.decisions.totals(),
+            "answers": self.metrics.answers.totals(),
+            "troubles": self._supervisor.troubles,
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "learning": self._supervisor.learning,
         }
@@ -189,6 +205,7 @@ class Daemon:
         identity = self._identity()
         self.metrics.bundle(Path(identity["bundle"]).name, identity["model"], identity["digest"], self._catalogue)
         self.metrics.drift(self._supervisor.drift.values())
+        self.metrics.troubled.set(len(self._supervisor.troubles))
         return self.metrics.exposition()
 
     # ------------------------------------------------------------ the loop
@@ -207,6 +224,7 @@ class Daemon:
                     self._reload_wanted = False
                     self._loader.submit("operator")
                 self._use_loaded()
+                self._roll_out(router)
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
                 self._check()
@@ -243,12 +261,18 @@ class Daemon:
         elif isinstance(message, Observation) and not payload.specs:
             started_s = time.perf_counter()
             self._heard_at_s = self._ticked_at_s
-            answer = self._supervisor.answer(peer, message, self._ticked_at_s, keep=len(frames[0]) <= MAX_KEPT_BYTES)
+            answer = self._supervisor.answer(peer, message)
             decided_s = time.perf_counter() - started_s
             self._send(router, peer, answer.message)
-            self.metrics.decided(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
+            self.metrics.answered(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
         elif isinstance(message, DeviceReport) and not payload.specs:
-            self._read(peer, message)
+            is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
+            self._read(peer, msgspec.structs.replace(message, origins=()) if is_large else message)
+            self._send(router, peer, self._supervisor.rollout(peer))
+            self._roll_out(router)
+        elif isinstance(message, BundleQuery) and not payload.specs:
+            if (files := self._supervisor.files(message.digest)) is not None:  # else the device has an old rollout, and gets the next
+                self._send(router, peer, BundleFound(digest=message.digest), [np.frombuffer(data, np.uint8) for data in files])
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
@@ -264,6 +288,13 @@ class Daemon:
                 self._logged_at_s = self._ticked_at_s
                 log.exception("a report of %r caused an error in the controller; please report it", report.name)
 
+    def _roll_out(self, router: Router) -> None:
+        """Tell all devices at once if the policies or the turn have changed."""
+        if (rollout := self._supervisor.rollout()) != self._rollout:
+            self._rollout = rollout
+            for peer in self._supervisor.devices:
+                self._send(router, peer, self._supervisor.rollout(peer))
+
     def _report(self, request_id: int) -> ControllerReport:
         beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}
         return ControllerReport(
@@ -272,7 +303,9 @@ class Daemon:
             **self._identity(),
             model_version=self._supervisor.loaded.cost_model.model_version,
             stopping=self._stop_at_s is not None,
-            answers=self.metrics.totals(),
+            decisions=self.metrics.decisions.totals(),
+            answers=self.metrics.answers.totals(),
+            troubles=dict(list(self._supervisor.troubles.items())[:REPORTED_DEVICES]),
             reload_error=self._last_reload["error"] if self._last_reload is not None else "",
             drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
             learning=self._supervisor.learning,
@@ -286,8 +319,8 @@ class Daemon:
         if request_id is not None:
             self._send(router, peer, Refused(request_id=request_id, message=text))
 
-    def _send(self, router: Router, peer: bytes, message: Message) -> None:
-        if not router.send(peer, to_frames(message)):
+    def _send(self, router: Router, peer: bytes, message: Message, tensors: Sequence[np.ndarray] = ()) -> None:
+        if not router.send(peer, to_frames(message, tensors)):
             self.metrics.undeliverable.inc()
 
     # ------------------------------------------------------------ signals and reloads
@@ -372,3 +405,9 @@ class Daemon:
         config = self._config
         path = config.bundle if loaded is self._supervisor.operators or config.learning is None else config.learning / CANDIDATE_NAME
         return {"bundle": str(path), "digest": loaded.digest, "model": loaded.cost_model.model}
+
+
+def _for_others(address: str) -> str:
+    """The address of a page, with this host's name in place of one that means all its interfaces."""
+    scheme, _, place = address.partition("://")
+    return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}" if is_wildcard(address) else address

@@ -11,14 +11,23 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Ended
-from drlctl.serving.controller.decisions import Answered
+from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.messages import DecisionOrigin, Ended
+from drlctl.serving.decisions import LoadedPolicy
 
 STEP_S, SPAN_S = 2, 600
 """The figures have a point for each step, and go back so far."""
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_EVENTS = 50
+
+
+class DecisionBasis(NamedTuple):
+    """The policy that had a request, with all that is needed to explain its decision."""
+
+    loaded: LoadedPolicy
+    cost_model: CostModel
+    """The policy's own; during drift with the measured speeds."""
 
 
 class Request(NamedTuple):
@@ -30,8 +39,10 @@ class Request(NamedTuple):
     device: str
     ended: Ended
     cost: float
-    question: Answered | None
-    """None if the controller was not asked."""
+    origin: DecisionOrigin | None
+    """None if it had no observation."""
+    basis: DecisionBasis | None
+    """None also if the controller does not have the device's policy."""
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,9 +78,9 @@ class History:
         self._points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
         self._step: list[Request] = []
 
-    def add(self, device: str, ended: Ended, cost: float, question: Answered | None) -> None:
+    def add(self, device: str, ended: Ended, cost: float, origin: DecisionOrigin | None = None, basis: DecisionBasis | None = None) -> None:
         """A request has ended."""
-        request = Request(next(self._numbers), self.clock(), device, ended, cost, question)
+        request = Request(next(self._numbers), self.clock(), device, ended, cost, origin, basis)
         if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:
             step = self._step
             self._step = []
@@ -108,5 +119,5 @@ def point_of(requests: list[Request]) -> Point:
         p50_s=p50_s,
         p95_s=p95_s,
         cost=sum(request.cost for request in requests) / len(requests),
-        is_drifting=any(request.question is not None and request.question.answer.reason == "drift" for request in requests),
+        is_drifting=any(request.origin is not None and request.origin.reason == "drift" for request in requests),
     )

@@ -32,14 +32,14 @@ MAX_WAITING = 1000
 
 
 class Recorded(msgspec.Struct, frozen=True, kw_only=True):
-    """One request that the controller was asked about."""
+    """One request that a device has reported."""
 
     at_s: float
-    """Time of the question, in seconds since 1970."""
+    """Time of the observation, in seconds since 1970."""
     device: str
     observation: Observation
     reason: str
-    """Why the controller answered as it did, as in the metric `drlctl_decisions_total`."""
+    """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
     digest: str
     """Digest of the bundle in use."""
     in_rollout: bool

@@ -1,40 +1,51 @@
-"""The daemon's feedback loop: it joins outcomes to decisions, watches drift, and tests a learner's policies.
+"""The daemon's feedback loop: it names the policies of the devices, reads their reports, watches drift, and tests a learner's policies.
 
-    observation --> the policy in use, or a candidate in its turn --> during drift: the corrected queue price
-    report      --> joined by request id --> drift, trial, recorder, metrics, live page
+    report      --> drift, trial, recorder, metrics, live page --> rollout: the policy in use, a candidate, and whose turn it is
+    observation --> the policy in use; during drift, the corrected queue price
 
-One thread calls the methods.  Other threads may read the attributes and properties.
+Devices decide with bundles themselves, and their reports say what they did.  They send observations only if they have no bundle for a
+model.  One thread calls the methods.  Other threads may read the attributes and properties.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
+from msgspec.structs import replace
 
+from drlctl.agents.learned.bundle import BundleFiles
 from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer, plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import Decided, DeviceReport, Drift, Observation, Outcome
-from drlctl.serving.controller.decisions import Answered, Controller, LoadedPolicy, Reply
-from drlctl.serving.controller.history import History
+from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
+    Decided,
+    Decision,
+    DecisionOrigin,
+    DeviceReport,
+    Drift,
+    Ended,
+    Observation,
+    Outcome,
+    Rollout,
+)
+from drlctl.serving.controller.history import DecisionBasis, History
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
-from drlctl.serving.controller.trial import Trial, Verdict, is_candidates
+from drlctl.serving.controller.trial import Trial, Verdict
+from drlctl.serving.decisions import GuardedPolicy, LoadedPolicy, Reply
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
 
-MAX_OPEN = 4096
-"""Questions of all devices that wait for their outcome.  The oldest is forgotten first."""
 MAX_DEVICES = 256
-"""Further devices get decisions, but their reports are not read."""
+"""Further devices get the policy, but their reports are not read."""
 SILENT_S = 10.0
-"""A device without a report for this long is forgotten."""
+"""A device whose report is overdue by this time is forgotten."""
 
 
 @dataclass(slots=True)
@@ -46,14 +57,24 @@ class ReportingDevice:
     report: DeviceReport
     heard_at_s: float
 
+    @property
+    def trouble(self) -> str:
+        """As in PolicyView.  A device's first report on a connection cannot know that the controller is reachable."""
+        policy = self.report.policy
+        return (replace(policy, controller="connected") if policy.controller == "unreachable" else policy).trouble
+
 
 @dataclass(slots=True)
 class _Deployed:
     """A policy, and the drift of each device from it."""
 
-    controller: Controller
+    policy: GuardedPolicy
     comparison: RequestComparer
     watches: dict[bytes, DriftWatch] = field(default_factory=dict)
+
+    @property
+    def loaded(self) -> LoadedPolicy:
+        return self.policy.loaded
 
 
 class _Candidate(NamedTuple):
@@ -61,15 +82,8 @@ class _Candidate(NamedTuple):
     trial: Trial
 
 
-class _Open(NamedTuple):
-    question: Answered
-    at_s: float
-    candidate: _Candidate | None
-    turn: int | None
-
-
 class Supervisor:
-    """Chooses the policy that answers, by what the devices report.  Times are those of `time.monotonic`."""
+    """Chooses the policies of the devices, by what they report.  Times are those of `time.monotonic`."""
 
     def __init__(
         self,
@@ -79,7 +93,7 @@ class Supervisor:
         max_drift: float = MAX_DRIFT,
         recorder: Recorder | None = None,
     ) -> None:
-        """`others` as in Controller."""
+        """`others` as in GuardedPolicy."""
         self._metrics = metrics
         self._others = others
         self._max_drift = max_drift
@@ -87,7 +101,6 @@ class Supervisor:
         self._operators = self._present = self._deploy(loaded)
         """The operator's policy prices all requests, so that a learner cannot flatter its own."""
         self._candidate: _Candidate | None = None
-        self._open: OrderedDict[tuple[bytes, int], _Open] = OrderedDict()
         self._last_verdict = ""
         self.devices: dict[bytes, ReportingDevice] = {}
         self.history = History()
@@ -95,12 +108,12 @@ class Supervisor:
     @property
     def loaded(self) -> LoadedPolicy:
         """The policy in use."""
-        return self._present.controller.loaded
+        return self._present.loaded
 
     @property
     def operators(self) -> LoadedPolicy:
         """The policy with which the daemon was started or reloaded."""
-        return self._operators.controller.loaded
+        return self._operators.loaded
 
     @property
     def drift(self) -> dict[str, tuple[Drift, ...]]:
@@ -121,97 +134,119 @@ class Supervisor:
         place = "in the shadow" if candidate.trial.phase == "shadow" else "on trial"
         return f"{_named(candidate)} is {place}: {candidate.trial.progress:.0%} done"
 
-    # ------------------------------------------------------------ questions and reports
+    @property
+    def troubles(self) -> dict[str, str]:
+        """Name of a device -> why it does not decide as it should, as in PolicyView."""
+        return {device.name: device.trouble for device in self.devices.copy().values() if device.trouble}
 
-    def answer(self, peer: bytes, observation: Observation, at_s: float, *, keep: bool = True) -> Reply:
-        """Decide one request of a device, and `keep` the question until its outcome arrives."""
-        deployed = self._present
-        candidate = self._candidate
-        turn = None
-        if candidate is not None and peer in candidate.deployed.watches and observation.model == deployed.controller.model:
-            turn = candidate.trial.next_turn(bool(candidate.deployed.watches[peer].beyond))
-            if turn is not None and is_candidates(turn):
-                deployed = candidate.deployed
-        watch = deployed.watches.get(peer)
-        answer = deployed.controller.answer(observation, watch if watch is not None and watch.beyond else None)
-        if watch is None or not keep:  # without a watch, the peer sends no reports
-            return answer
-        question = Answered(observation, answer, deployed.controller.loaded, watch.rule.cost_model)
-        self._open[peer, observation.request_id] = _Open(question, at_s, candidate, turn)
-        if len(self._open) > MAX_OPEN:
-            self._open.popitem(last=False)
-        return answer
+    # ------------------------------------------------------------ rollouts, questions and reports
+
+    def rollout(self, peer: bytes | None = None) -> Rollout:
+        """The policies for a device; without `peer`, for one that takes part in trials."""
+        present = self.loaded.ref(self._max_drift)
+        if (candidate := self._candidate) is None:
+            return Rollout(present=present)
+        watches = candidate.deployed.watches
+        takes_part = peer is None or (peer in watches and not watches[peer].beyond)
+        turn = candidate.trial.turn if takes_part else None
+        return Rollout(present=present, candidate=candidate.deployed.loaded.ref(self._max_drift), turn=turn)
+
+    def files(self, digest: str) -> BundleFiles | None:
+        """The files of a bundle of the rollout; None for another digest."""
+        deployed = self._find(digest)
+        return deployed.loaded.bundle.files if deployed is not None and deployed.loaded.bundle is not None else None
+
+    def answer(self, peer: bytes, observation: Observation) -> Reply:
+        """Decide one request of a device."""
+        watch = self._present.watches.get(peer)
+        return self._present.policy.answer(observation, watch if watch is not None and watch.beyond else None)
 
     def read(self, peer: bytes, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
-        if peer not in self.devices and len(self.devices) >= MAX_DEVICES:
+        known = self.devices.get(peer)
+        if known is None and len(self.devices) >= MAX_DEVICES:
             return
-        name = self.devices[peer].name if peer in self.devices else self._free_name(report.name)
-        self.devices[peer] = ReportingDevice(name, report, at_s)
-        asked = {ended.request_id: found for ended in report.ended if (found := self._open.pop((peer, ended.request_id), None))}
+        name = known.name if known is not None and known.name == report.name else self._free_name(report.name, peer)
+        self.devices[peer] = device = ReportingDevice(name, report, at_s)
+        if device.trouble and (known is None or not known.trouble):
+            self._tell("a device does not decide as it should", "reason", f"{name} {device.trouble}", "warning")
         with np.errstate(all="ignore"):  # devices may report any number
-            self._compare(peer, {request_id: each.question.observation for request_id, each in asked.items()})
-            self._count(peer, asked)
+            self._compare(peer)
+            self._count(peer)
         if self._candidate is not None and self._candidate.trial.verdict is not None:
             self._conclude(self._candidate, self._candidate.trial.verdict)
 
     def tick(self, at_s: float) -> None:
         """Forget silent devices."""
-        for peer in [peer for peer, device in self.devices.items() if at_s - device.heard_at_s > SILENT_S]:
-            self._tell("a device is silent", "device", self.devices.pop(peer).name, "warning")
-            for deployed in (self._operators, *self._watched()):
-                deployed.watches.pop(peer, None)
+        for peer, device in list(self.devices.items()):
+            if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
+                self._tell("a device is silent", "device", self.devices.pop(peer).name, "warning")
+                for deployed in (self._operators, *self._watched()):
+                    deployed.watches.pop(peer, None)
 
-    def _free_name(self, name: str) -> str:
-        taken = {device.name for device in self.devices.values()}
+    def _free_name(self, name: str, peer: bytes) -> str:
+        """A device that has connected again gets its name back when its old connection is forgotten."""
+        taken = {device.name for other, device in self.devices.items() if other != peer}
         return next(free for free in itertools.chain([name], (f"{name} ({n})" for n in itertools.count(2))) if free not in taken)
 
     def _watched(self) -> list[_Deployed]:
         return [self._present, *([self._candidate.deployed] if self._candidate is not None else [])]
 
-    def _compare(self, peer: bytes, observations: dict[int, Observation]) -> None:
+    def _find(self, digest: str) -> _Deployed | None:
+        return next((deployed for deployed in self._watched() if deployed.loaded.digest == digest), None)
+
+    def _compare(self, peer: bytes) -> None:
         device = self.devices[peer]
         for deployed in self._watched():
             if peer not in deployed.watches:
                 deployed.watches[peer] = DriftWatch(deployed.comparison, self._max_drift)
             watch = deployed.watches[peer]
             before = watch.beyond
-            watch.read(device.report, observations, device.heard_at_s)
+            watch.read(device.report, device.heard_at_s)
             for sentence in log_drift(device.name, before, watch) if deployed is self._present else ():
                 self.history.note(sentence)
 
-    def _count(self, peer: bytes, asked: dict[int, _Open]) -> None:
+    def _count(self, peer: bytes) -> None:
         device = self.devices[peer]
+        origins = device.report.origins_by_id
         now_s = time.time()
         recorded = []
         for ended in device.report.ended:
             cost = self._operators.comparison.cost(ended)
-            found = asked.get(ended.request_id)
             self._metrics.cost.observe(cost)
-            self.history.add(device.name, ended, cost, found.question if found is not None else None)
-            if found is None or found.question.observation.model != self._present.controller.model:
+            if (origin := origins.get(ended.request_id)) is None:
+                self.history.add(device.name, ended, cost)
                 continue
-            question = found.question
-            candidate = found.candidate
-            if candidate is not None and candidate is self._candidate:
-                if found.turn is not None:
-                    candidate.trial.ended(found.turn, cost, ended.decided_by == "controller")
-                elif candidate.trial.phase == "shadow":
-                    self._shadow(candidate, peer, question)
+            self._metrics.decisions.count(ended.decided_by, origin.reason)
+            deployed = self._find(origin.digest) if origin.digest else self._present
+            is_for_policy = origin.observation.model == self._present.policy.model
+            basis = DecisionBasis(deployed.loaded, deployed.watches[peer].rule.cost_model) if deployed and is_for_policy else None
+            self.history.add(device.name, ended, cost, origin, basis)
+            if not is_for_policy:
+                continue
+            if self._candidate is not None:
+                self._test(self._candidate, peer, ended, origin, cost)
             recorded.append(
                 Recorded(
-                    at_s=now_s - (device.heard_at_s - found.at_s),
+                    at_s=now_s - origin.age_s,
                     device=device.name,
-                    observation=question.observation,
-                    reason=question.answer.reason,
-                    digest=question.loaded.digest,
-                    in_rollout=candidate is not None,
+                    observation=origin.observation,
+                    reason=origin.reason,
+                    digest=origin.digest or self.loaded.digest,
+                    in_rollout=self._candidate is not None,
                     ended=ended,
                     cost=cost,
                 )
             )
         if self._recorder is not None:
             self._recorder.add(recorded)
+
+    def _test(self, candidate: _Candidate, peer: bytes, ended: Ended, origin: DecisionOrigin, cost: float) -> None:
+        """Count a request for the shadow or the trial."""
+        is_of_candidate = ended.decided_by == "policy" and origin.digest == candidate.deployed.loaded.digest
+        candidate.trial.reported(origin.turn, cost, is_of_candidate, self.devices[peer].heard_at_s)
+        if candidate.trial.phase == "shadow" and origin.reason in ("policy", "drift") and ended.decision is not None:
+            self._shadow(candidate, peer, origin.observation, ended.decision)
 
     # ------------------------------------------------------------ changing the policy
 
@@ -236,29 +271,28 @@ class Supervisor:
         self._last_verdict = self._tell("a candidate is refused", "reason", reason, "warning")
 
     def _deploy(self, loaded: LoadedPolicy) -> _Deployed:
-        return _Deployed(Controller(loaded, self._others), RequestComparer(loaded.cost_model))
+        return _Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model))
 
-    def _shadow(self, candidate: _Candidate, peer: bytes, question: Answered) -> None:
+    def _shadow(self, candidate: _Candidate, peer: bytes, observation: Observation, given: Decision) -> None:
         """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""
-        given = question.answer
-        if given.reason not in ("policy", "drift") or not isinstance(given.message, Decided):
-            return
         rule = self._present.watches[peer].rule
-        own = candidate.deployed.controller.answer(question.observation)
-        costs = rule.predictor.run(plain_state(question.observation)).cost[:, 0].tolist()
+        if given not in rule.cost_model:  # the device has another policy
+            return
+        own = candidate.deployed.policy.answer(observation)
+        costs = rule.predictor.run(plain_state(observation)).cost[:, 0].tolist()
         own_cost = None
         if isinstance(own.message, Decided) and own.reason != "non_finite":
             own_cost = costs[rule.cost_model.find(own.message.decision)]
         is_drifting = bool(candidate.deployed.watches[peer].beyond)
-        candidate.trial.shadowed(costs[rule.cost_model.find(given.message.decision)], own_cost, is_drifting)
+        candidate.trial.shadowed(costs[rule.cost_model.find(given)], own_cost, is_drifting)
         if candidate.trial.phase == "trial" and candidate.trial.verdict is None:
-            self._tell("a candidate is on trial", "digest", candidate.deployed.controller.loaded.digest[:12])
+            self._tell("a candidate is on trial", "digest", candidate.deployed.loaded.digest[:12])
 
     def _conclude(self, candidate: _Candidate, verdict: Verdict) -> None:
         if verdict.result == "accepted":
             self._present = candidate.deployed
         result = verdict.result.replace("_", " ")
-        digest = candidate.deployed.controller.loaded.digest[:12]
+        digest = candidate.deployed.loaded.digest[:12]
         self._last_verdict = f"{_named(candidate)} is {result}: {verdict.reason}"
         self._candidate = None
         self._metrics.candidates[verdict.result].inc()
@@ -273,4 +307,4 @@ class Supervisor:
 
 
 def _named(candidate: _Candidate) -> str:
-    return f"candidate {candidate.deployed.controller.loaded.digest[:12]}"
+    return f"candidate {candidate.deployed.loaded.digest[:12]}"

@@ -3,6 +3,7 @@
     shadow    The candidate decides the same requests, and its decisions are only priced by predictions.
     trial     Candidate and present policy take turns, and the measured costs of neighbouring turns are compared.
 
+The controller tells all devices whose turn it is.
 With turns, a change of the load hits both policies alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
 Science 2023.
 """
@@ -14,10 +15,16 @@ import statistics
 from collections import Counter
 from typing import Literal, NamedTuple
 
+from drlctl.runtime.messages import TrialTurn
+from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
+
 SHADOW_REQUESTS = 200
 SHADOW_TOLERANCE = 0.25
 """Share by which the candidate's predicted cost may be higher.  A good policy pays more now if that saves later requests more."""
 TURN_REQUESTS = 40
+"""A turn ends when so many of its requests are reported.  It also has those that begin before the devices hear of the next."""
+ROLLOUT_S = 2.0
+"""Time in which devices hear of a turn and report on it.  After it, a turn also ends if other requests are reported."""
 NUM_PAIRS = 12
 TRIAL_TOLERANCE = 0.05
 """Share by which the candidate's measured cost may be higher at the end, if that can be chance."""
@@ -25,8 +32,8 @@ T_95 = 1.796
 """One-sided 95 % quantile of Student's t with NUM_PAIRS - 1 degrees of freedom."""
 EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
 """The trial ends early if the candidate costs this share more in so many pairs in a row."""
-MAX_REQUESTS = 6000
-"""A candidate fails if its tests have not ended after so many requests, five times as many as they need."""
+MAX_REQUESTS, MAX_TURNS = 6000, 80
+"""A candidate fails if the shadow has not ended after so many requests, or the trial after so many turns.  It needs 26."""
 MAX_MISSES = 3
 """A request counts at most as much as so many misses, so that one wrong report cannot outweigh all others."""
 
@@ -48,7 +55,10 @@ class Trial:
         self._highest_cost = MAX_MISSES * miss_cost or math.inf
         self.verdict: Verdict | None = None
         self._shadow: list[tuple[float, float, bool]] = []
-        self._num_seen = self._num_asked = 0
+        self._turn = 0
+        self._turn_began_at_s = 0.0
+        self._num_seen = 0
+        """Reported requests since the shadow or the turn began."""
         self._num_decided = Counter[int]()
         self._turns: dict[int, list[float]] = {}
         self._pairs: list[tuple[float, float]] = []
@@ -77,18 +87,31 @@ class Trial:
             elif not candidate <= present * (1 + SHADOW_TOLERANCE):
                 self.verdict = Verdict("rejected", f"its predicted cost is {candidate:.3f} against {present:.3f}")
 
-    def next_turn(self, is_drifting: bool) -> int | None:
-        """The turn to which the next request belongs; None in the shadow, and for a device that drifts from the candidate."""
-        self._num_seen += 1
-        if self._num_seen > MAX_REQUESTS:
-            self.verdict = Verdict("rejected" if self.phase == "shadow" else "rolled_back", "it could decide too few of the requests")
-        if self.phase == "shadow" or is_drifting:
-            return None
-        self._num_asked += 1
-        return (self._num_asked - 1) // TURN_REQUESTS
+    @property
+    def turn(self) -> TrialTurn | None:
+        """The present turn; None in the shadow."""
+        return TrialTurn(number=self._turn, is_candidates=is_candidates(self._turn)) if self.phase == "trial" else None
 
-    def ended(self, turn: int, cost: float, is_of_policy: bool) -> None:
-        """Add the measured cost of a request.  A pair of turns counts when a request ends that is a whole turn younger."""
+    def reported(self, turn: int | None, cost: float, is_of_policy: bool, at_s: float) -> None:
+        """Add a request with its measured cost, and go on to the next turn if that is due.  `turn`: None if it belongs to none."""
+        self._num_seen += 1
+        if self.phase == "shadow":
+            self._turn_began_at_s = at_s
+            if self._num_seen > MAX_REQUESTS:
+                self.verdict = Verdict("rejected", "it could decide too few of the requests")
+            return
+        if turn is not None and turn <= self._turn:
+            self._ended(turn, cost, is_of_policy)
+        is_left_out = self._num_seen > MAX_TURN_REQUESTS and at_s - self._turn_began_at_s > ROLLOUT_S
+        if is_left_out or len(self._turns.get(self._turn, ())) >= TURN_REQUESTS:
+            self._turn += 1
+            self._turn_began_at_s = at_s
+            self._num_seen = 0
+        if self._turn >= MAX_TURNS and self.verdict is None:
+            self.verdict = Verdict("rolled_back", "it could decide too few of the requests")
+
+    def _ended(self, turn: int, cost: float, is_of_policy: bool) -> None:
+        """A pair of turns counts when a request ends that is a whole turn younger."""
         self._turns.setdefault(turn, []).append(min(cost, self._highest_cost))
         self._num_decided[turn] += is_of_policy
         for first in sorted({known - known % 2 for known in self._turns}):

@@ -22,8 +22,8 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
-from drlctl.serving.controller.decisions import check_refitted
 from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorded
+from drlctl.serving.decisions import check_refitted
 from drlctl.workflows.profiles.refit import refit
 
 DRIFT_SHARE = 0.8

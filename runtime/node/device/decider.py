@@ -1,60 +1,57 @@
-"""The decider of a device: it asks the controller for a request's decision, and uses the fallback if none comes.
+"""The decider of a device: it gets each request a decision, and reports the ended requests.
 
-Each client's episode names a controller, or the client itself. Clients without an episode use the device's own controller.
-Their ended requests are reported to it, and to the fallback (runtime/protocol/reports/feedback.py).
+    the device has a learned policy for the model    that policy decides at once (policies.py)
+    else, it has a controller                        it asks, and waits for the answer within a budget
+    else, or if neither gives a valid decision       the fallback decides
+
+A client's episode may name another controller, or the client itself, which is then always asked. Only the requests of the device's own
+controller are reported (runtime/protocol/reports/feedback.py).
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping
-from typing import Protocol
+from dataclasses import dataclass
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import (
+    BundleFound,
     Decided,
     DecidedBy,
     Decision,
+    DecisionOrigin,
     DeviceReport,
     Drift,
     Observation,
     Outcome,
+    PolicyView,
+    Reason,
     Refused,
+    Rollout,
     StartEpisode,
     client_of,
 )
+from drlctl.runtime.node.device.policies import Assigned, Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.clients import KnownClient
-from drlctl.runtime.protocol.events import Connect, Received, Send
-from drlctl.runtime.protocol.reports.feedback import Feedback
+from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Instruction, Received, Send
+from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
+from drlctl.runtime.protocol.reports.feedback import Feedback, ended_of
 
 CONTROLLER_STRIKES = 3
-"""Missed answers in a row after which the device stops waiting for the controller. It still sends observations."""
+"""Late answers in a row after which the device stops waiting for a controller, until one comes in time again."""
+LONGEST_PAUSE_S = 5.0
+"""Meanwhile it asks now and then, without waiting. The pause between these questions doubles from the budget up to this."""
 RETRIES_PER_REQUEST = 0.1
 """Share of the requests that may be tried again in the long run. More would add load just when fewer nodes are left."""
-
-
-class Fallback(Protocol):
-    """A policy in the device's own process, for the first of its models."""
-
-    def __call__(self, observation: Observation) -> Decision:
-        """Decide one request."""
-
-    def check_version(self, manifest: Manifest) -> None:
-        """Raise InvalidInput if the policy was made for another version of the model."""
-
-    def read(self, report: DeviceReport, observations: Mapping[int, Observation], at_s: float) -> None:
-        """Compare the policy's predictions with a report. `observations`: those of its requests, by request id."""
-
-    @property
-    def drift(self) -> tuple[Drift, ...]:
-        """The result of that comparison so far."""
 
 
 class Chosen(msgspec.Struct, frozen=True):
@@ -72,9 +69,20 @@ def device_only(manifest: Manifest) -> Decision:
     return Decision(model=manifest.model, variant=variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
 
 
+@dataclass(slots=True)
+class _Lateness:
+    """How a controller has answered lately."""
+
+    num_strikes: int = 0
+    question: tuple[int, float] = (-1, -math.inf)
+    """Request id and time of the last question for which the device did not wait."""
+    pause_s: float = 0.0
+
+
 class Decider:
     """Gets the device's `requests` decided. `controller`: address of the device's own controller; empty for none.
 
+    `policy`: the one with which the device starts. `fallback`: for the first model, while there is no policy.
     `budget_s`: the wait for a decision. `max_retries`: requests that may be tried again at once, such as all that a lost tier had.
     """
 
@@ -83,82 +91,121 @@ class Decider:
         node: NodeMachine,
         requests: Mapping[int, DeviceRequest],
         controller: str,
+        policy: DevicePolicy | None,
         fallback: Fallback | None,
         budget_s: float,
         max_retries: int,
     ) -> None:
         self.fallback = fallback
+        self.policies = Policies(controller.encode(), policy)
         self._node = node
         self._requests = requests
         self._controller = controller.encode()
+        self._is_connected = False
+        """Whether the own controller has answered on the present connection."""
         self._budget_s = budget_s
         self._max_retries = self._retries = float(max_retries)
-        self._strikes = Counter[bytes]()
-        """Answers in a row that each controller has missed."""
+        self._lateness = defaultdict[bytes, _Lateness](_Lateness)
         self._timeouts: list[tuple[float, int]] = []
-        self._feedback = Feedback() if controller or fallback is not None else None
+        self._feedback = Feedback() if controller or policy is not None or fallback is not None else None
+        self._reported: object = None
+        """The state in the last report. An idle device reports a change at once."""
 
-    def ask(self, request: DeviceRequest, observation: Observation, at_s: float) -> list[Send | Chosen]:
-        """Send the observation to the request's controller, or to its client if that decides. Without either, the fallback decides."""
+    def decide(self, request: DeviceRequest, observation: Observation, at_s: float) -> list[Send | Chosen]:
+        """The decision of the device's policy; else a question to the request's controller or client; else the fallback's decision."""
         task = request.task
         task.state = "deciding"
-        request.observation = observation
         request.asked_at_s = at_s
+        if not self._has_episode(task.request_id) and (assigned := self.policies.assign(task.model)) is not None:
+            return [self._by_policy(request, observation, assigned)]
+        request.origin = DecisionOrigin(observation=observation, reason="late_controller")
         if controller := self._controller_of(task.request_id):
             question = Send(target="controller", peer=controller, message=observation, request_id=task.request_id)
-            if self._strikes[controller] >= CONTROLLER_STRIKES:
-                self._node.counters["controller_down"] += 1
-                return [question, *self._fall_back(task.request_id)]
+            if self._lateness[controller].num_strikes >= CONTROLLER_STRIKES:
+                return [*self._without_waiting(question, at_s), *self._fall_back(task.request_id, "late_controller")]
         elif self._deciding_client(task.request_id) is not None:
             question = Send(target="down", peer=task.sender, message=observation)
         else:
-            return [*self._fall_back(task.request_id)]
+            return [*self._fall_back(task.request_id, "no_controller")]
         heapq.heappush(self._timeouts, (at_s + self._budget_s, task.request_id))
+        return [question]
+
+    def _by_policy(self, request: DeviceRequest, observation: Observation, assigned: Assigned) -> Chosen:
+        decision, reason, request.deciding_s = assigned.policy.decide(observation)
+        request.origin = DecisionOrigin(observation=observation, reason=reason, digest=assigned.policy.ref.digest, turn=assigned.turn)
+        if reason != "policy":
+            self._node.counters[reason] += 1
+        if decision is None or not self._is_valid(request, decision):
+            return self._fall_back(request.task.request_id, reason if decision is None else "bad_decision")[0]
+        self._node.counters["fallbacks"] += reason != "policy"
+        return Chosen(request, decision, "policy" if reason == "policy" else "fallback")
+
+    # ------------------------------------------------------------ questions and their answers
+
+    def _without_waiting(self, question: Send, at_s: float) -> list[Send]:
+        """The question to a late controller, if it is time to test whether that is still late."""
+        self._node.counters["controller_down"] += 1
+        lateness = self._lateness[question.peer]
+        if at_s < lateness.question[1] + lateness.pause_s:
+            return []
+        lateness.question = (question.request_id, at_s)
+        lateness.pause_s = min(max(2 * lateness.pause_s, self._budget_s), max(LONGEST_PAUSE_S, self._budget_s))
         return [question]
 
     def on_answer(self, event: Received, answer: Decided | Refused) -> list[Chosen]:
         """Take a decision, or a controller's refusal, if its sender decides that request."""
         request_id = answer.request_id
+        request = self._awaiting(request_id)
         if event.source == "controller" and event.peer == self._controller_of(request_id):
-            self._strikes[event.peer] = 0
+            asked_id, asked_at_s = self._lateness[event.peer].question
+            if request is not None or (request_id == asked_id and event.at_s - asked_at_s <= self._budget_s):
+                del self._lateness[event.peer]
         elif event.source != "down" or event.peer != self._deciding_client(request_id) or isinstance(answer, Refused):
             self._node.counters["unexpected"] += 1
             return []
         if isinstance(answer, Refused):
             self._node.counters["refused_decisions"] += 1
-            return self._fall_back(request_id)
-        request = self._awaiting(request_id)
-        if request is None:
+            return self._fall_back(request_id, "refused")
+        if request is None or request.origin is None:
             self._node.counters["late_decisions"] += 1
             return []
-        return (
-            [Chosen(request, answer.decision, answer.decided_by)]
-            if self._is_valid(request, answer.decision)
-            else self._fall_back(request_id)
-        )
+        if not self._is_valid(request, answer.decision):
+            return self._fall_back(request_id, "bad_decision")
+        request.origin = replace(request.origin, reason=answer.reason)
+        return [Chosen(request, answer.decision, answer.decided_by)]
 
     def on_missed(self, request_id: int, counter: str) -> list[Chosen]:
         """The controller did not get an observation, or did not answer in time. `counter` counts that reason."""
-        self._strikes[self._controller_of(request_id)] += 1
+        self._lateness[self._controller_of(request_id)].num_strikes += 1
         self._node.counters[counter] += 1
-        return self._fall_back(request_id)
+        return self._fall_back(request_id, "late_controller")
 
-    def _fall_back(self, request_id: int) -> list[Chosen]:
+    # ------------------------------------------------------------ the fallback
+
+    def _fall_back(self, request_id: int, reason: Reason) -> list[Chosen]:
         request = self._awaiting(request_id)
-        if request is None or request.observation is None:
+        if request is None or request.origin is None:
             return []
         self._node.counters["fallbacks"] += 1
-        return [self.decide_alone(request, request.observation)]
+        return [self.decide_alone(request, request.origin.observation, reason)]
 
-    def decide_alone(self, request: DeviceRequest, observation: Observation) -> Chosen:
+    def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason) -> Chosen:
         """The fallback's decision. The device computes everything without a fallback for the model, and after two losses."""
         task = request.task
         task.state = "ready"
-        if self.fallback is not None and task.model == self._node.models.names[0] and request.num_losses < 2:
-            decision = self.fallback(observation)
+        if request.origin is not None:
+            request.origin = replace(request.origin, reason=reason)
+        if (fallback := self._fallback_for(task.model)) is not None and request.num_losses < 2:
+            decision = fallback(observation)
             if self._is_valid(request, decision):
                 return Chosen(request, decision, "fallback")
         return Chosen(request, device_only(self._node.models.find(task.model)), "fallback")
+
+    def _fallback_for(self, model: str) -> Fallback | None:
+        present = self.policies.present
+        if present is not None and present.model == model:
+            return present.fallback
+        return self.fallback if model == self._node.models.names[0] else None
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         try:
@@ -195,7 +242,8 @@ class Decider:
         client.controller = start.controller.encode()
         client.decides = start.decides
         addresses = frozenset(address for address in (self._controller, *self._node.clients.controllers) if address)
-        self._strikes = Counter({address: self._strikes[address] for address in addresses if address != client.controller})
+        for address in self._lateness.keys() - (addresses - {client.controller}):
+            del self._lateness[address]
         return Connect(target="controller", addresses=addresses)
 
     def _controller_of(self, request_id: int) -> bytes:
@@ -203,15 +251,65 @@ class Decider:
         client = self._node.clients.get(client_of(request_id))
         return self._controller if client is None or client.controller is None else client.controller
 
+    def _has_episode(self, request_id: int) -> bool:
+        """Whether the client of this request has said who decides."""
+        client = self._node.clients.get(client_of(request_id))
+        return client is not None and client.controller is not None
+
     def _deciding_client(self, request_id: int) -> bytes | None:
         """The client whose request this is, if it is its own controller."""
         client = self._node.clients.get(client_of(request_id))
         return client.peer if client is not None and client.decides else None
 
-    def ended(self, request_id: int, outcome: Outcome, observation: Observation | None) -> None:
-        """Keep an outcome for the next report. Arguments as for `Feedback.add`."""
-        if self._feedback is not None and outcome.status != "bad_input" and self._controller_of(request_id) == self._controller:
-            self._feedback.add(request_id, outcome, observation)
+    def on_policy_message(self, event: Received, message: Rollout | BundleFound) -> list[Instruction]:
+        """Take a message about policies. Only the device's own controller gives it any."""
+        if event.peer != self._controller:
+            self._node.counters["unexpected"] += 1
+            return []
+        self._is_connected = True
+        if isinstance(message, Rollout):
+            return self.policies.on_rollout(message, event.at_s)
+        return self.policies.on_found(message, event.payload, event.at_s)
+
+    def on_connection(self, event: ConnectionChanged) -> None:
+        """Report at once on a new connection to the own controller, which answers with its policies."""
+        if event.peer == self._controller and event.change != "moving":
+            self._is_connected = False
+            if event.change == "opened":
+                self._lateness.pop(event.peer, None)
+                self.report_at(event.at_s)
+
+    def report_at(self, at_s: float) -> None:
+        """Make the next report due."""
+        if self._feedback is not None:
+            self._feedback.due_at_s = min(self._feedback.due_at_s, at_s)
+
+    def ended(self, request_id: int, outcome: Outcome, request: DeviceRequest | None = None) -> None:
+        """Keep an outcome for the next report. `request`: None if it was not accepted."""
+        if self._feedback is None or outcome.status == "bad_input" or self._controller_of(request_id) != self._controller:
+            return
+        if request is None or request.origin is None:
+            self._feedback.add(ended_of(request_id, outcome, is_decided_once=False), None, 0.0)
+        else:
+            self._feedback.add(ended_of(request_id, outcome, is_decided_once=not request.num_losses), request.origin, request.asked_at_s)
+
+    @property
+    def view(self) -> PolicyView:
+        """How the device gets its decisions."""
+        present = self.policies.present
+        view = PolicyView(digest=present.ref.digest if present is not None else "", error=self.policies.error)
+        if not self._controller:
+            return view
+        if not self._is_connected:
+            return replace(view, controller="unreachable")
+        is_late = present is None and self._lateness[self._controller].num_strikes >= CONTROLLER_STRIKES
+        return replace(view, controller="too late" if is_late else "connected")
+
+    @property
+    def drift(self) -> tuple[Drift, ...]:
+        """The drift from the policy in use, or else from the fallback."""
+        fallback = self.fallback if self.policies.present is None else self.policies.present.fallback
+        return fallback.drift if fallback is not None else ()
 
     @property
     def next_tick_at_s(self) -> float:
@@ -220,7 +318,7 @@ class Decider:
             self._timeouts[0][0] if self._timeouts else math.inf, self._feedback.due_at_s if self._feedback is not None else math.inf
         )
 
-    def tick(self, at_s: float) -> list[Send | Chosen]:
+    def tick(self, at_s: float, *, is_idle: bool) -> list[Send | Chosen]:
         """Let the fallback decide the requests whose decisions are overdue, and send the reports that are due."""
         out: list[Send | Chosen] = []
         while self._timeouts and self._timeouts[0][0] <= at_s:
@@ -228,12 +326,28 @@ class Decider:
             request = self._awaiting(request_id)
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 out += self.on_missed(request_id, "decision_timeouts")
+        if is_idle and self._reported != (state := (len(self._node.telemetry(at_s)), self.view)):
+            self._reported = state
+            self.report_at(at_s)
         while self._feedback is not None and self._feedback.is_due(at_s):
-            ended, observations = self._feedback.take(at_s)
-            now = self._node.status(0, at_s)
-            report = DeviceReport(name=now.name, emulated=now.emulated, nodes=now.telemetry[:3], links=now.links[:2], ended=ended)
-            if self.fallback is not None:
-                self.fallback.read(report, observations, at_s)
-            if self._controller:
-                out.append(Send(target="controller", peer=self._controller, message=report))
+            out += self._report(self._feedback, at_s, is_idle=is_idle)
         return out
+
+    def _report(self, feedback: Feedback, at_s: float, *, is_idle: bool) -> list[Send]:
+        ended, origins = feedback.take(at_s, is_idle=is_idle)
+        now = self._node.status(0, at_s)
+        report = DeviceReport(
+            name=now.name,
+            emulated=now.emulated,
+            nodes=now.telemetry[:3],
+            links=now.links[:2],
+            ended=ended,
+            origins=origins,
+            policy=self.view,
+            is_idle=is_idle,
+        )
+        for policy in self.policies.held:
+            policy.fallback.read(report, at_s)
+        if self.fallback is not None and self._fallback_for(self._node.models.names[0]) is self.fallback:
+            self.fallback.read(report, at_s)
+        return [Send(target="controller", peer=self._controller, message=report)] if self._controller else []

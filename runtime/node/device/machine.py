@@ -8,6 +8,8 @@ at once. It looks in the result cache after the decision, because the decision i
 
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
 unfinished requests fail at once (`peer_lost`), and the nodes above drop them without an answer.
+
+A device without clients becomes idle, and then sends little. The next message of a client wakes it.
 """
 
 from __future__ import annotations
@@ -21,14 +23,27 @@ from drlctl.runtime import messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import JobView, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
-from drlctl.runtime.node.device.decider import Chosen, Decider, Fallback
+from drlctl.runtime.node.device.decider import Chosen, Decider
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, read_answer
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Event, Inspected, Instruction, Received, Send, Tick, Undelivered
+from drlctl.runtime.protocol.events import (
+    Announced,
+    ConnectionChanged,
+    Event,
+    Inspected,
+    Instruction,
+    PolicyLoaded,
+    PolicySaved,
+    Received,
+    Send,
+    Tick,
+    Undelivered,
+)
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
+from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, Streams
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost
 from drlctl.runtime.topology import Topology
@@ -57,6 +72,7 @@ class DeviceMachine:
         *,
         edges: EdgeChoice | None = None,
         controller: str = "",
+        policy: DevicePolicy | None = None,
         fallback: Fallback | None = None,
         streams: Streams | None = None,
         difficulty: Mapping[str, DifficultyPredictor] | None = None,
@@ -69,9 +85,13 @@ class DeviceMachine:
         self._edges = edges
         self._read = read
         self._radio = Radio(topology.radio_power)
+        self._idle_after_s = topology.idle_after_s
+        self._used_at_s: float | None = None
+        """When a client last sent a message, or the device last had work."""
+        self._is_idle = False
         self.intake = Intake(node, topology.max_in_flight, streams, difficulty or {})
         self.observer = Observer(node, self.requests, self._radio)
-        self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight)
+        self.decider = Decider(node, self.requests, controller, policy, fallback, topology.decision_budget_s, topology.max_in_flight)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -95,13 +115,23 @@ class DeviceMachine:
     def _on_event(self, event: Event) -> Effects:
         match event:
             case Received():
+                if event.source == "down":
+                    self._wake(event.at_s)
                 return self._on_message(event)
             case Tick():
-                return [*self.decider.tick(event.at_s), *self.node.handle(event), *self._choose_edge(event)]
+                self._check_idle(event.at_s)
+                return [*self.decider.tick(event.at_s, is_idle=self._is_idle), *self.node.handle(event), *self._choose_edge(event)]
             case Inspected():
                 return self._on_inspected(event)
             case Undelivered(target="controller"):
                 return self.decider.on_missed(event.request_id, "undelivered_controller") if event.request_id >= 0 else []
+            case PolicyLoaded():
+                return self.decider.policies.on_loaded(event)
+            case PolicySaved():
+                return self.decider.policies.on_saved(event)
+            case ConnectionChanged(source="controller"):
+                self.decider.on_connection(event)
+                return []
             case ConnectionChanged():
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case Announced():
@@ -118,6 +148,8 @@ class DeviceMachine:
                 return self._on_submit(event, submit)
             case "down" | "controller", messages.Decided() | messages.Refused() as answer:
                 return self.decider.on_answer(event, answer)
+            case "controller", messages.Rollout() | messages.BundleFound() as about_policies:
+                return self.decider.on_policy_message(event, about_policies)
             case "down", StartEpisode() as start:
                 return self._on_start_episode(event, start)
             case "down", messages.StatusQuery(request_id=request_id):
@@ -162,7 +194,7 @@ class DeviceMachine:
             self.observer.arrived(event.at_s)
         if refusal is not None:
             outcome = self.outcomes.refused(submit, *refusal)
-            self.decider.ended(request_id, outcome, None)
+            self.decider.ended(request_id, outcome)
             return [Send(target="down", peer=event.peer, message=outcome)]
         request = self.requests[request_id] = self.intake.accept(request_id, submit, event)
         self.decider.accepted()
@@ -181,13 +213,13 @@ class DeviceMachine:
         return self._decide(request, event.at_s) if last is None else [self._answer(request, "ok", "", event.at_s, last)]
 
     def _decide(self, request: DeviceRequest, at_s: float) -> Effects:
-        """Ask for a decision. The request continues in `_carry_out` when the controller has answered, or the fallback."""
+        """Get a decision. The request continues in `_carry_out`: at once, or when a controller has answered."""
         if request.submit.decision is not None:
             request.asked_at_s = at_s
             return [Chosen(request, request.submit.decision, "client")]
         observation = self.observer.observe(request, self.job.view(at_s), at_s)
         self.observer.asked(observation, at_s)
-        return self.decider.ask(request, observation, at_s)
+        return self.decider.decide(request, observation, at_s)
 
     def _carry_out(self, chosen: Chosen, at_s: float) -> Effects:
         pipeline = self.node.pipeline
@@ -213,7 +245,7 @@ class DeviceMachine:
         request.num_losses += 1
         request.above_s = ()
         request.task.begin_again(request.input)
-        return [self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s))]
+        return [self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), "peer_lost")]
 
     def _on_finished(self, finished: Finished, at_s: float) -> Send:
         task = finished.task
@@ -240,7 +272,7 @@ class DeviceMachine:
         outcome = self.outcomes.ended(request, status, message, answer, at_s)
         if task.decision is not None:
             self.observer.sizes.record(task.decision, *outcome.link_bytes)
-        self.decider.ended(task.request_id, outcome, None if request.num_losses else request.observation)
+        self.decider.ended(task.request_id, outcome, request)
         return Send(target="down", peer=task.sender, message=outcome, payload=output)
 
     # ------------------------------------------------------------ edges, episodes, time and status
@@ -270,6 +302,25 @@ class DeviceMachine:
             self._radio.restart()
         return [connect, *failures, *started]
 
+    def _check_idle(self, at_s: float) -> None:
+        if self._used_at_s is None or self.requests or self.job.view(at_s) is not None:
+            self._wake(at_s)
+        elif at_s - self._used_at_s >= self._idle_after_s:
+            self._is_idle = True
+            for peer in self.node.peers.active:
+                peer.connection.is_resting = True
+
+    def _wake(self, at_s: float) -> None:
+        self._used_at_s = at_s
+        if not self._is_idle:
+            return
+        self._is_idle = False
+        self.decider.report_at(at_s)
+        for peer in self.node.peers.active:
+            peer.connection.wake(at_s)
+        if self._edges is not None:
+            self._edges.wake(at_s)
+
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
@@ -283,6 +334,7 @@ class DeviceMachine:
             counters={**report.counters, **(self.intake.streams.counters() if self.intake.streams is not None else {})},
             decisions=self.outcomes.totals.decisions(),
             latencies=self.outcomes.totals.latencies(),
-            drift=self.decider.fallback.drift if self.decider.fallback is not None else (),
+            drift=self.decider.drift,
+            policy=self.decider.view,
             edges=self._edges.views() if self._edges is not None else (),
         )

@@ -20,6 +20,8 @@ from drlctl.runtime.protocol.task import Task
 
 UNKNOWN_LINK = LinkView(rate_bytes_per_s=1e6, delay_s=0.0, outstanding_bytes=0.0, age_s=1e3)
 UNKNOWN_NODE = NodeView(backlog_s=0.0, num_waiting=0, num_own=0, age_s=1e3, reachable=False)
+SAFETY = 1.5
+"""Factor on the time to notice a loss, because the device may be slower than expected after a pause."""
 
 
 class Observer:
@@ -93,17 +95,23 @@ class Observer:
         return device, edge, cloud
 
     def _avoided(self, task: Task, at_s: float) -> list[Tier]:
-        """Tiers with another version of the model, and those that have failed lately if the device itself could answer in time."""
+        """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
+
+        A tier is doubtful if it has failed lately. After a pause all are, unless there is time to notice their loss and then compute.
+        """
         node = self._node
         if node.peers.above is None:
             return []
+        up = node.peers.above.connection
         avoided = node.peers.above.breakers.avoided(at_s)
-        if avoided:
-            alone_s = node.scheduler.expected_s(device_only(node.models.find(task.model))) + node.scheduler.expected_wait_s(
-                task.tenant, at_s
-            )
-            avoided = avoided if at_s + alone_s <= task.expires_at_s else []
-        other = node.peers.above.connection.other_version(task.model, node.models.versions[task.model], with_cloud=True)
+        if avoided or up.is_unconfirmed:
+            alone_s = node.scheduler.expected_s(device_only(node.models.find(task.model)))
+            spare_s = task.expires_at_s - at_s - alone_s - node.scheduler.expected_wait_s(task.tenant, at_s)
+            if spare_s < 0:
+                avoided = []
+            elif up.is_unconfirmed and spare_s < SAFETY * up.patience_s:
+                avoided = ["edge", "cloud"]
+        other = up.other_version(task.model, node.models.versions[task.model], with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
 
     # ------------------------------------------------------------ after the decision

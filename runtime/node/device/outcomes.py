@@ -159,7 +159,10 @@ def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
     """The device's own intervals in order. Each ends where the next one begins."""
     task = request.task
     instants = [("reuse", task.inspected_at_s)] if task.inspected_at_s else []
-    instants += [("preprocess", request.asked_at_s), ("decision", request.decided_at_s)]
+    instants += [
+        ("preprocess", request.asked_at_s),
+        ("decision", request.decided_at_s and min(request.decided_at_s + request.deciding_s, at_s)),
+    ]
     if task.wanted_at_s:
         instants.append(("load", task.loaded_at_s))
     if task.started_at_s:
@@ -172,7 +175,7 @@ def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
     marks = dict.fromkeys(("reuse", "preprocess", "decision", "load", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
     previous_s = task.arrived_at_s
     for name, instant_s in instants:
-        end_s = instant_s if instant_s else at_s  # the request ended within this part
+        end_s = max(previous_s, instant_s) if instant_s else at_s  # without an instant, the request ended within this part
         marks[name] = end_s - previous_s
         previous_s = end_s
     return marks

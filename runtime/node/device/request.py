@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.inference.filter import FilterResult
-from drlctl.runtime.messages import DecidedBy, Decision, Observation, Submit
+from drlctl.runtime.messages import DecidedBy, Decision, DecisionOrigin, Submit
 from drlctl.runtime.protocol.reuse.streams import StreamName
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -32,10 +32,12 @@ class DeviceRequest:
     difficulty: tuple[float, ...] = ()
     """As in Observation."""
 
-    observation: Observation | None = None
-    """The observation for its first decision; None if the client decides."""
+    origin: DecisionOrigin | None = None
+    """None if the client decides."""
     asked_at_s: float = 0.0
     decided_at_s: float = 0.0
+    deciding_s: float = 0.0
+    """Time that the device's policy took after `decided_at_s`. The clock of a state machine stands still during an event."""
     decided_by: DecidedBy = "nobody"
     num_losses: int = 0
     """How often it was lost with a tier above."""

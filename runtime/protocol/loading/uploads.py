@@ -11,13 +11,15 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.messages import CHUNK_BYTES, MAX_FILE_BYTES, Chunk, ChunkQuery, ManifestFound, ManifestQuery, NotHere, NotHereReason
 from drlctl.runtime.protocol.events import Instruction, PartRead, ReadPart
-from drlctl.runtime.protocol.loading.downloads import Downloads, Trouble
+from drlctl.runtime.protocol.loading.downloads import MAX_ACTIVE, Downloads, Trouble
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_ASKED_FOR = 64
 """Most files, and most models, that nodes below may wait for at once."""
+MAX_READS = 2 * MAX_ACTIVE
+"""Most parts that are read for one peer at once. Its further queries are dropped, so that other peers need not wait behind them."""
 
 
 class Uploads:
@@ -30,6 +32,7 @@ class Uploads:
         self._downloads = downloads
         self._asking_models: dict[str, set[bytes]] = {}
         self._asking_files: dict[str, dict[bytes, ReadPart]] = {}
+        self._num_reads = Counter[bytes]()
         self.counters: Counter[str] = Counter()
 
     # ------------------------------------------------------------ manifests
@@ -68,13 +71,19 @@ class Uploads:
     # ------------------------------------------------------------ files
 
     def on_chunk_query(self, peer: bytes, query: ChunkQuery) -> list[Instruction]:
-        """Read a part of a file."""
+        """Read a part of a file. A peer repeats a query that has no answer."""
+        if self._num_reads[peer] >= MAX_READS:
+            self.counters["dropped_queries"] += 1
+            return []
+        self._num_reads[peer] += 1
         return [ReadPart(peer=peer, sha256=query.sha256, offset=query.offset)]
 
     def on_part_read(self, event: PartRead) -> list[Instruction]:
         """Send the part that was read. A missing file is fetched once; files too large for distribution are refused."""
         part = event.part
         at_s = event.at_s
+        if not part.fetched:
+            self._num_reads -= Counter([part.peer])  # which also removes a count of 0
         if event.num_bytes > MAX_FILE_BYTES:
             trouble = Trouble(reason="storage", message=f"the file has {event.num_bytes} bytes, at most {MAX_FILE_BYTES} are distributed")
             return [self._refuse(part.peer, part.sha256, trouble, at_s)]

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import NOBODY, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
+from drlctl.runtime.messages import IDLE_PERIOD_S, NOBODY, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
 from drlctl.runtime.protocol.admission import CURRENT_S, Lag
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
@@ -27,6 +27,15 @@ TRANSFER_TIMEOUT_S = 1.0
 """Shortest time after which an overdue acknowledgement counts as lost. The estimate of the link's rate may be wrong."""
 LONGEST_ROUND_TRIP_S = 30.0
 """A ping without an answer after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
+RADIO_START_S = 3.0
+"""Further time for the answer to an idle device's ping, because its radio must start first. That takes 0.3 s with LTE, and longer with 3G.
+
+Source: Huang et al., MobiSys 2012."""
+
+
+def next_multiple(period_s: float, at_s: float) -> float:
+    """The first multiple of a period after `at_s`. An idle device sends all its messages then, so that its radio starts only once."""
+    return (at_s // period_s + 1) * period_s
 
 
 class _OnTheWay(NamedTuple):
@@ -46,6 +55,8 @@ class Connection:
 
     The peer is lost when its connection closes, or when nothing arrives from it for `timeout_s` and four times the deviation of its
     round-trip times. Time in which this process itself did not run does not count.
+
+    An idle device lets the connection rest: it sends few pings and no probes, and silence counts only after a ping.
     """
 
     def __init__(
@@ -81,10 +92,14 @@ class Connection:
         """Whether the node will stop, and whether it knows that it has no more work of this node."""
         self._lost_at_s = math.inf
         """When it is lost unless something arrives."""
-        self._pinged: dict[int, float] = {}
+        self._pinged: dict[int, tuple[float, bool]] = {}
+        """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._next_ping_at_s = 0.0
         self._on_the_way: dict[int, _OnTheWay] = {}
         self._lag = Lag()
+        self.is_resting = False
+        self.is_unconfirmed = False
+        """Whether nothing has arrived since the end of a rest."""
 
     def leading_to(self, name: bytes) -> Connection:
         """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
@@ -185,6 +200,9 @@ class Connection:
         self._next_ping_at_s = self._ping_after(at_s)
         self._forget_lost(at_s)
         sends = [self._ping(at_s)]
+        if self.is_resting:
+            self._lost_at_s = at_s + self.patience_s + RADIO_START_S if self.is_reachable else math.inf
+            return sends
         longest_s = CONFIRM_AFTER_S if self.estimator.has_dropped else PROBE_AFTER_S
         is_old = not self.estimator.is_current or self.estimator.age_s(at_s) > longest_s
         if self.is_reachable and not self._on_the_way and is_old:
@@ -198,11 +216,29 @@ class Connection:
 
     def _ping_after(self, at_s: float) -> float:
         """When the next ping is due after one at `at_s`."""
+        if self.is_resting:
+            return next_multiple(max(IDLE_PERIOD_S, self._period_s), at_s)
         if self._heard_at_s is not None and at_s - self._heard_at_s > QUIET_PERIODS * self._period_s:
             return at_s + self._period_s / HURRIED
         if self._next_ping_at_s <= 0:
             return at_s + self._period_s
         return self._next_ping_at_s + ((at_s - self._next_ping_at_s) // self._period_s + 1) * self._period_s
+
+    def wake(self, at_s: float) -> None:
+        """End a rest, and ping at once. Until the answer, the last report counts as current, because there is no better guess."""
+        self.is_resting = False
+        self._next_ping_at_s = at_s
+        self.estimator.wake(at_s - PROBE_AFTER_S)
+        if self.is_reachable:
+            self.is_unconfirmed = True
+            self._heard_at_s = self._pong_at_s = at_s
+            self._acknowledged = None
+            self._lost_at_s = at_s + self.patience_s
+
+    @property
+    def patience_s(self) -> float:
+        """Time from a first ping until the node counts as lost."""
+        return 2 * self.estimator.delay_s + self._timeout_s + 4 * self.estimator.deviation_s
 
     def _forget_lost(self, at_s: float) -> None:
         """Forget payloads whose acknowledgement is overdue by the timeout of a peer: they were lost with a connection."""
@@ -210,12 +246,12 @@ class Connection:
             acknowledged_at_s = from_s + queued_bytes / self.estimator.rate_bytes_per_s + 2 * self.estimator.delay_s
             if at_s - acknowledged_at_s > max(self._timeout_s, TRANSFER_TIMEOUT_S):
                 self.forget(transfer_id)
-        while self._pinged and at_s - next(iter(self._pinged.values())) > LONGEST_ROUND_TRIP_S:
+        while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
             del self._pinged[next(iter(self._pinged))]
 
     def _ping(self, at_s: float) -> Send:
         self._sequence += 1
-        self._pinged[self._sequence] = at_s
+        self._pinged[self._sequence] = (at_s, not self._on_the_way)
         return self.control(Ping(sequence=self._sequence, beside=self.target == "neighbour"), at_s)
 
     def probe(self, at_s: float) -> Send:
@@ -232,8 +268,9 @@ class Connection:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
             if self._pong_at_s > 0:  # after a silence, whose pings are answered late
                 self._pinged.clear()
+        self.is_unconfirmed = False
         self._heard_at_s = at_s
-        self._lost_at_s = at_s + self._timeout_s + 4 * self.estimator.deviation_s
+        self._lost_at_s = math.inf if self.is_resting else at_s + self._timeout_s + 4 * self.estimator.deviation_s
 
     def changed(self, event: ConnectionChanged) -> None:
         """A new connection is pinged at once. The node is lost with its connection, and not silent while a large message arrives."""
@@ -243,7 +280,7 @@ class Connection:
                 self._leaving = "no"
             case "closed":
                 self.lost("its connection closed")
-            case "moving" if self._heard_at_s is not None:
+            case "moving" if self._heard_at_s is not None and not self.is_resting:
                 self.heard(event.at_s)
 
     def lost(self, reason: str) -> None:
@@ -285,11 +322,10 @@ class Connection:
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """Store the node's telemetry. True if the Pong answers a probe."""
-        sent_at_s = self._pinged.pop(pong.sequence, None)
-        if sent_at_s is not None:
-            self.estimator.on_pong(at_s - sent_at_s)
         self._store(pong, at_s)
-        if sent_at_s is not None:
+        if pong.sequence in self._pinged:
+            sent_at_s, was_alone = self._pinged.pop(pong.sequence)
+            self.estimator.on_pong(at_s - sent_at_s, was_alone=was_alone)
             return False
         self.on_ack(-pong.sequence, at_s)
         return True

@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 
-from drlctl.runtime.messages import MAX_NAME_CHARS, EdgeView, Leaving, Offer, OfferQuery
+from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, EdgeView, Leaving, Offer, OfferQuery
 from drlctl.runtime.protocol.events import Announced, Connect, ConnectionChanged, Instruction, Note, Received, Send, Tick
-from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S
+from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, next_multiple
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 
 ASK_S = 0.5
@@ -77,6 +77,10 @@ class EdgeChoice:
             out = self._on_edge(edge, event)
         return [*out, *self._reconsider(event.at_s), *self._release_former()]
 
+    def wake(self, at_s: float) -> None:
+        """The device is no longer idle, so ask for offers at the next Tick."""
+        self._ask_at_s = self._update_at_s = at_s
+
     def _on_edge(self, edge: Peer, event: Received | ConnectionChanged) -> list[Instruction]:
         edge.num_unanswered = 0
         match event:
@@ -120,7 +124,7 @@ class EdgeChoice:
                 self._noted.add((edge.name, reason))
                 out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
         if at_s >= self._ask_at_s:
-            self._ask_at_s = at_s + ASK_S
+            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.is_resting else at_s + ASK_S
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
                 edge.num_unanswered += 1

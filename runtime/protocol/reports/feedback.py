@@ -3,37 +3,57 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
-from drlctl.runtime.messages import Ended, Observation, Outcome
+import msgspec
+
+from drlctl.runtime.messages import IDLE_PERIOD_S, DecisionOrigin, Ended, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
+from drlctl.runtime.protocol.peers.connection import next_multiple
 
 REPORT_PERIOD_S = 0.25
+MAX_ORIGINS_BYTES = 32 * 1024
+"""Half of the largest header of a message. A usual origin has 800 bytes."""
+
+
+class _Waiting(NamedTuple):
+    ended: Ended
+    origin: DecisionOrigin | None
+    observed_at_s: float
 
 
 class Feedback:
     """Ended requests that wait for the next report."""
 
     def __init__(self) -> None:
-        self._ended: list[tuple[Ended, Observation | None]] = []
+        self._waiting: list[_Waiting] = []
         self.due_at_s = 0.0
 
-    def add(self, request_id: int, outcome: Outcome, observation: Observation | None) -> None:
-        """`request_id`: the local id. `observation`: None unless a policy decided the request, and only once."""
-        self._ended.append((ended_of(request_id, outcome, is_decided_once=observation is not None), observation))
-        if len(self._ended) >= MAX_ENDED:
+    def add(self, ended: Ended, origin: DecisionOrigin | None, observed_at_s: float) -> None:
+        """A request has ended. `origin`: None if it had no observation."""
+        self._waiting.append(_Waiting(ended, origin, observed_at_s))
+        if len(self._waiting) >= MAX_ENDED:
             self.due_at_s = 0.0
 
-    def take(self, at_s: float) -> tuple[tuple[Ended, ...], dict[int, Observation]]:
-        """The requests of the next report, and their observations by request id."""
-        taken = self._ended[:MAX_ENDED]
-        self._ended = self._ended[MAX_ENDED:]
-        self.due_at_s = at_s + REPORT_PERIOD_S
-        return tuple(ended for ended, _ in taken), {ended.request_id: seen for ended, seen in taken if seen is not None}
+    def take(self, at_s: float, *, is_idle: bool) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+        """The requests of the next report, and their origins."""
+        ended: list[Ended] = []
+        origins: list[DecisionOrigin] = []
+        num_bytes = 0
+        for one in self._waiting[:MAX_ENDED]:
+            num_bytes += len(msgspec.msgpack.encode(one.origin))
+            if ended and num_bytes > MAX_ORIGINS_BYTES:
+                break
+            ended.append(one.ended)
+            if one.origin is not None:
+                origins.append(msgspec.structs.replace(one.origin, age_s=min(at_s - one.observed_at_s, MAX_AMOUNT)))
+        del self._waiting[: len(ended)]
+        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if is_idle else at_s + REPORT_PERIOD_S
+        return tuple(ended), tuple(origins)
 
     def is_due(self, at_s: float) -> bool:
         """Whether the period has passed, or a report is full."""
-        return at_s >= self.due_at_s or len(self._ended) >= MAX_ENDED
+        return at_s >= self.due_at_s or len(self._waiting) >= MAX_ENDED
 
 
 def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:

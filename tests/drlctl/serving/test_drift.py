@@ -13,13 +13,15 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import LinkRange
-from drlctl.runtime.messages import Decided, DeviceReport, LinkView, NodeTelemetry, Observation
+from drlctl.runtime.messages import Decided, DecisionOrigin, DeviceReport, LinkView, Message, NodeTelemetry, Observation
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
 from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
+from drlctl.serving.decisions import prepare
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
-from tests.drlctl.serving.world import World, device_of, share_on, supervised, true_model
+from tests.drlctl.serving.world import World, device_of, rule_bundle, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -47,7 +49,7 @@ def test_small_and_short_changes_are_no_drift() -> None:
     world.slowdowns = {"uplink": 10}
     ended += world.run(1)
     world.slowdowns = {}
-    assert {each.decided_by for each in ended + world.run(5)} == {"controller"}
+    assert {each.decided_by for each in ended + world.run(5)} == {"policy"}
 
 
 def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pytest.LogCaptureFixture) -> None:
@@ -57,12 +59,12 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
     world.slowdowns = {"uplink": 10}
     world.run(3)
     assert beyond(supervisor).keys() == {"uplink"}
-    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
+    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"] * 2, "device and controller"
     assert {each.decided_by for each in world.run(1)} == {"fallback"}
-    assert {each.decided_by for each in other.run(3)} == {"controller"}
+    assert {each.decided_by for each in other.run(3)} == {"policy"}
     assert not beyond(supervisor, "device (2)")
     world.slowdowns = {}
-    assert world.run(3)[-1].decided_by == "controller"
+    assert world.run(3)[-1].decided_by == "policy"
     supervisor.tick(world.now_s + SILENT_S + 1)
     assert not supervisor.drift
 
@@ -80,7 +82,7 @@ def test_the_drift_of_a_lost_link_is_forgotten() -> None:
 def test_without_a_limit_drift_is_only_reported() -> None:
     supervisor, world = supervised(math.inf)
     world.slowdowns = {"edge": 8}
-    assert {each.decided_by for each in world.run(5)} == {"controller"}
+    assert {each.decided_by for each in world.run(5)} == {"policy"}
     assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
 
 
@@ -113,13 +115,15 @@ def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
 
 
 def test_a_device_without_a_controller_corrects_its_fallback() -> None:
-    fallback, seen = DeviceFallback(true_model()), dict[int, Observation]()
+    fallback = DeviceFallback(true_model())
 
-    def ask(observation: Observation, _: float) -> Decided:
-        seen[observation.request_id] = observation
-        return Decided(request_id=0, decision=fallback(observation))
+    def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
+        if isinstance(message, Observation):
+            return [(Decided(request_id=0, decision=fallback(message)), NO_PAYLOAD)]
+        fallback.read(message, at_s)
+        return []
 
-    world = World(ask, lambda report, at_s: fallback.read(report, seen, at_s), {"edge": 15})
+    world = World(exchange, {"edge": 15})
     assert share_on("edge", world.run(0.25)) == 1
     assert share_on("edge", world.run(5)) < 0.05
 
@@ -139,9 +143,12 @@ def test_no_report_breaks_the_controller_or_its_page(
     ended = replace(usual, decision=decision, status=status, exit=count, latency_s=busy_s, deadline_s=deadline_s, busy_s=(busy_s,) * 3)
     link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)
     report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
+    seen = replace(make_observation(file_bytes=count), request_id=ended.request_id, links=(link, link), deadline_s=delay_s)
+    report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", turn=count),))
+    supervisor.offer(prepare(rule_bundle(made_at="2021")))
     for at_s in range(1, 25):
-        supervisor.answer(b"first", replace(make_observation(file_bytes=count), links=(link, link), deadline_s=delay_s), at_s)
+        supervisor.answer(b"first", seen)
         supervisor.read(b"first", report, at_s)
     json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
     msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests[-1], true_model())])
-    assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "controller"
+    assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "policy"

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, StatusReport, Submit
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport, Submit
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -88,7 +88,9 @@ def test_names_follow_the_conventions() -> None:
 def test_every_metric_has_values() -> None:
     """On a device with an edge above it."""
     health, drift = NodeHealth(), (Drift(part="edge", expected_s=0.01, measured_s=0.02),)
-    health.update(msgspec.structs.replace(served_device().status(0, 1.5), drift=drift))
+    health.update(
+        msgspec.structs.replace(served_device().status(0, 1.5), drift=drift, policy=PolicyView(digest="a", controller="connected"))
+    )
     names = {family.name for family in text_string_to_metric_families(health.exposition().decode()) if family.samples}
     expected = {metric.name.removesuffix("_total") for metric in NODE_METRICS} - {"drlctl_node_model_loaded"}  # it has no model files
     assert expected <= names

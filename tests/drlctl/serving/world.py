@@ -2,27 +2,54 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
+from pathlib import Path
 
+import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.running.placement import placement
-from drlctl.runtime.messages import TIERS, Breakdown, Decided, DeviceReport, Ended, Message, NodeTelemetry, Observation, Outcome
+from drlctl.runtime.messages import (
+    TIERS,
+    Breakdown,
+    BundleFound,
+    BundleQuery,
+    Decided,
+    DecidedBy,
+    Decision,
+    DecisionOrigin,
+    DeviceReport,
+    Ended,
+    Message,
+    NodeTelemetry,
+    Observation,
+    Outcome,
+    Ping,
+    Pong,
+    Rollout,
+)
+from drlctl.runtime.node.device.policies import Policies
+from drlctl.runtime.protocol.events import Instruction, LoadPolicy, PolicyLoaded, PolicySaved, SavePolicy, Send
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig, Topology
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
+from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.serving.controller.decisions import prepare
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.decisions import prepare
+from drlctl.serving.device_policy import BundleOnDevice
 from tests.drlctl.bundles import make_bundle
+from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
 
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
@@ -45,23 +72,27 @@ def rule_bundle(cost_model: CostModel | None = None, made_at: str = "2020-01-01T
     """A bundle that decides as the queue price."""
     bundle = make_bundle(cost_model=cost_model or true_model(), scale=0.0)
     provenance = replace(bundle.manifest.provenance, created_at=made_at, scenario=scenario)
-    return replace(bundle, manifest=replace(bundle.manifest, provenance=provenance))
+    return pack_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)))
+
+
+Exchange = Callable[[Message, float], list[tuple[Message, Payload]]]
+"""Gives a controller a message at a time, and returns all that it has sent since the last call."""
 
 
 @dataclass
 class World:
-    """Sends 20 requests a second, and a report after each five."""
+    """Has 20 requests a second, and sends a report after each five.  It follows rollouts with the device's own code."""
 
-    ask: Callable[[Observation, float], Message]
-    tell: Callable[[DeviceReport, float], None]
+    exchange: Exchange
     slowdowns: dict[str, float] = field(default_factory=dict)
     """By tier, or of the `uplink`."""
-    hidden_joules: Callable[[Decided], float] = lambda _: 0.0
+    hidden_joules: Callable[[DecisionOrigin], float] = lambda _: 0.0
     """Energy that no prediction knows of."""
     name: str = "device"
     tiers: tuple[str, ...] = TIERS
     """Those that its reports call reachable."""
     number: int = 0
+    policies: Policies = field(default_factory=lambda: Policies(b"controller", None))
 
     @property
     def now_s(self) -> float:
@@ -72,17 +103,54 @@ class World:
         rate = RATE_BYTES_PER_S / self.slowdowns.get("uplink", 1.0)
         seen = make_observation(uplink__rate_bytes_per_s=rate, uplink__delay_s=DELAY_S)
         nodes = tuple(NodeTelemetry(tier=tier) for tier in self.tiers)
+        empty = DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links, ended=())
+        if not self.number:
+            self._send(empty)
         for _ in range(round(seconds * 4)):
-            ended = tuple(self._request(seen) for _ in range(5))
-            self.tell(DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links, ended=ended), self.now_s)
+            ended, origins = zip(*(self._request(seen) for _ in range(5)), strict=True)
+            report = replace(empty, ended=ended, origins=origins)
+            for policy in self.policies.held:
+                policy.fallback.read(report, self.now_s)
+            self._send(report)
             every += ended
         return every
 
-    def _request(self, seen: Observation) -> Ended:
+    def _send(self, message: Message) -> list[Decided]:
+        decided = []
+        for answer, payload in self.exchange(message, self.now_s):
+            if isinstance(answer, Rollout):
+                self._perform(self.policies.on_rollout(answer, self.now_s))
+            elif isinstance(answer, BundleFound):
+                self._perform(self.policies.on_found(answer, payload, self.now_s))
+            else:
+                assert isinstance(answer, Decided)
+                decided.append(answer)
+        return decided
+
+    def _perform(self, instructions: list[Instruction]) -> None:
+        for instruction in instructions:
+            match instruction:
+                case Send(message=message):
+                    self._send(message)
+                case LoadPolicy(ref=ref, files=files):
+                    policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift, ref.max_age_s)
+                    self._perform(self.policies.on_loaded(PolicyLoaded(ref=ref, policy=policy, at_s=self.now_s)))
+                case SavePolicy():
+                    self._perform(self.policies.on_saved(PolicySaved(at_s=self.now_s)))
+
+    def _decide(self, seen: Observation) -> tuple[Decision, DecidedBy, DecisionOrigin]:
+        if (assigned := self.policies.assign(seen.model)) is None:
+            (answer,) = self._send(seen)
+            return answer.decision, answer.decided_by, DecisionOrigin(observation=seen, reason=answer.reason)
+        decision, reason, _ = assigned.policy.decide(seen)
+        origin = DecisionOrigin(observation=seen, reason=reason, digest=assigned.policy.ref.digest, turn=assigned.turn)
+        return decision, "policy" if reason == "policy" else "fallback", origin
+
+    def _request(self, seen: Observation) -> tuple[Ended, DecisionOrigin]:
         self.number += 1
-        answer, model = self.ask(replace(seen, request_id=self.number), self.now_s), true_model()
-        assert isinstance(answer, Decided)
-        index = model.find(answer.decision)
+        decision, decided_by, origin = self._decide(replace(seen, request_id=self.number))
+        model = true_model()
+        index = model.find(decision)
         sizes = (int(model.uplink_bytes[index]), int(model.wan_bytes[index]))
         parts = Breakdown(
             decision_s=model.overheads.base_s,
@@ -92,16 +160,16 @@ class World:
         outcome = Outcome(
             request_id=0,
             status="deadline",
-            decision=answer.decision,
-            decided_by=answer.decided_by,
+            decision=decision,
+            decided_by=decided_by,
             latency_s=seen.deadline_s,
             deadline_s=seen.deadline_s,
-            energy_joules=self.hidden_joules(answer),
+            energy_joules=self.hidden_joules(origin),
             link_bytes=sizes,
         )
         if parts.total_s() <= seen.deadline_s:
-            outcome = replace(outcome, status="ok", latency_s=parts.total_s(), breakdown=parts, exit=answer.decision.exit)
-        return ended_of(self.number, outcome)
+            outcome = replace(outcome, status="ok", latency_s=parts.total_s(), breakdown=parts, exit=decision.exit)
+        return ended_of(self.number, outcome), origin
 
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
@@ -110,7 +178,28 @@ def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tupl
 
 
 def device_of(supervisor: Supervisor, peer: bytes) -> World:
-    return World(lambda seen, at_s: supervisor.answer(peer, seen, at_s).message, lambda report, at_s: supervisor.read(peer, report, at_s))
+    def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
+        if isinstance(message, Observation):
+            return [(supervisor.answer(peer, message).message, NO_PAYLOAD)]
+        if isinstance(message, BundleQuery):
+            return [
+                (BundleFound(digest=message.digest), pack([np.frombuffer(data, np.uint8) for data in supervisor.files(message.digest)]))
+            ]
+        supervisor.read(peer, message, at_s)
+        return [(supervisor.rollout(peer), NO_PAYLOAD)]
+
+    return World(exchange)
+
+
+def device_on(asker: Asker) -> World:
+    """A device of a running daemon."""
+
+    def exchange(message: Message, _: float) -> list[tuple[Message, Payload]]:
+        asker.send(to_frames(message))
+        asker.send(to_frames(Ping(sequence=1)))
+        return list(itertools.takewhile(lambda answer: not isinstance(answer[0], Pong), iter(asker.receive_sealed, None)))
+
+    return World(exchange)
 
 
 def share_on(place: str, ended: list[Ended]) -> float:

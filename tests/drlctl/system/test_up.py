@@ -168,7 +168,8 @@ def test_a_killed_process_starts_again(digits_model: Path, scenario_path: Path, 
         running.nodes[list(running.ready["pids"]).index("edge")].kill()
         until(lambda: session.infer("digits-cnn", image, 5.0, on_edge).status != "ok")
         until(lambda: session.infer("digits-cnn", image, 5.0, on_edge).status == "ok", START_LIMIT_S)
-        until(lambda: session.infer("digits-cnn", image, 5.0).decided_by == "controller", START_LIMIT_S)
+        until(lambda: session.status().policy.controller == "connected", START_LIMIT_S)
+        until(lambda: session.infer("digits-cnn", image, 5.0).decided_by == "policy")
         running.process.terminate()
         said = running.process.communicate(timeout=ANSWER_LIMIT_S)[1].decode()
     assert "a process ended process=edge" in said
@@ -185,7 +186,7 @@ def test_the_device_falls_back_to_greedy_when_its_controller_hangs(
     save_bundle(make_bundle(), tmp_path / "bundle")
     state, image = tmp_path / "running.json", load_examples(digits_model, "test").images[0]
     with (
-        daemon(tmp_path / "bundle", "--max-drift", "inf") as controller,  # the bundle is for other links
+        daemon(tmp_path / "bundle", "--policy", "generalist", "--max-drift", "inf") as controller,  # the bundle is for other links
         up(scenario_path, state, "--controller", controller.address, "--profile", str(tmp_path / "profile.json")) as running,
         Context() as context,
         Session(context, running.ready["addresses"]["device"]) as session,
@@ -206,7 +207,7 @@ def test_the_device_falls_back_to_greedy_when_its_controller_hangs(
 
 
 def test_a_bundle_can_come_up_with_the_system(digits_model: Path, scenario_path: Path, tmp_path: Path, picture: tuple[Path, str]) -> None:
-    """`up --bundle` also starts the controller, which decides for both devices."""
+    """`up --bundle` also starts the controller, whose policy both devices get."""
     save_bundle(make_bundle(), tmp_path / "bundle")
     scenario_path.write_text(SCENARIO + "num_devices = 2\n")
     state = tmp_path / "running.json"
@@ -216,7 +217,7 @@ def test_a_bundle_can_come_up_with_the_system(digits_model: Path, scenario_path:
         assert sorted(addresses) == ["cloud", "device", "device-1", "edge"]
         for where in (("--state", str(state)), ("--address", addresses["device-1"])):
             done = run_cli("infer", str(picture[0]), *where, "--json")
-            assert json.loads(done.stdout)["outcome"]["decided_by"] == "controller"
+            assert json.loads(done.stdout)["outcome"]["decided_by"] == "policy"
         running.process.send_signal(signal.SIGINT)
         assert running.process.wait(ANSWER_LIMIT_S) == 0
     assert all(gone(node) for node in running.nodes)

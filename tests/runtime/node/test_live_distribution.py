@@ -123,7 +123,7 @@ def test_a_corrupted_store_file_is_found_out_and_fetched_again(
             np.testing.assert_array_equal(tensors[0], logits)
             fetched.append(session.status().counters.get("fetched_files", 0))
         if round == 1:
-            for path in (tmp_path / "store").iterdir():
+            for path in filter(Path.is_file, (tmp_path / "store").rglob("*")):
                 path.write_bytes(path.read_bytes()[:-1] + b"?")
     assert fetched[0] == fetched[2] > 0
     assert fetched[1] == 0

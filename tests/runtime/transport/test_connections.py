@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import socket
 import threading
 from collections.abc import Iterator
@@ -112,9 +113,9 @@ def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatc
         assert frames == [frame]
         assert dealer.monitor is not None
         while dealer.monitor.wait(0.0):
-            dealer.monitor.next()
+            dealer.next_change()
         assert router.send(peer, [frame])
-        wait_until(dealer.is_moving, "a part of the frame")
+        wait_until(lambda: dealer.look(60.0, 0.0), "a part of the frame")
         assert Poller([dealer]).wait(30.0)
         assert dealer.recv() == [frame]
         assert forwarder.num_connections == 1
@@ -132,6 +133,36 @@ def test_frames_of_every_size_arrive_as_they_were_sent(context: Context) -> None
             assert router.send(peer, frames)
             assert Poller([dealer]).wait(30.0)
             assert dealer.recv() == frames
+
+
+def test_a_watched_connection_without_answers_is_replaced(context: Context) -> None:
+    """The proxy's system acknowledges all data, so only the missing answer tells."""
+    with forwarded(context) as (router, forwarder, dealer):
+        peer, _ = delivered(dealer, router, [b"before"])
+        while dealer.monitor.wait(0.0):
+            dealer.next_change()
+        assert router.send(peer, [b"answer"])
+        wait_until(lambda: dealer.recv() is not None, "the answer")
+        for at_s in (0.0, 1000.0):
+            dealer.look(10.0, at_s)
+        assert not dealer.monitor.wait(0.05), "nothing was asked"
+        forwarder.forget()
+        assert dealer.send([b"question"])
+        clock_s = itertools.count(2000)
+        wait_until(lambda: not dealer.look(10.0, next(clock_s)) and forwarder.num_connections > 1, "a second connection")
+        assert delivered(dealer, router, [b"after"])[1] == [b"after"]
+
+
+@pytest.mark.parametrize(("listen", "host"), [("[::1]", "[::1]"), ("127.0.0.1", "localhost")])
+def test_both_versions_of_ip_work(context: Context, listen: str, host: str) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("needs IPv6 on the loopback interface")
+    with contextlib.closing(context.router(f"tcp://{listen}:*")) as router:
+        assert router.address.startswith(f"tcp://{listen}:")
+        with contextlib.closing(context.dealer(router.address.replace(listen, host))) as dealer:
+            assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 
 def test_an_address_in_the_file_system_has_one_owner(context: Context, tmp_path: Path) -> None:

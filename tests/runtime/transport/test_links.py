@@ -193,8 +193,38 @@ def test_small_payloads_do_not_replace_a_recent_rate_of_a_real_link() -> None:
         (0, 5000, 0.05, 1e5, False),
         (1, 500, 0.0001, 1e5, False),
         (2, 500, 0.1, 1e5, True),
-        (11, 500, 0.1, 5e3, True),
+        (11, 500, 0.1, 1e5, True),
+        (12, 500, 0.1, 5e3, True),
     ):
         estimator.on_sent(1, num_bytes, at_s, None)
         estimator.on_ack(1, at_s + duration_s)
         assert (estimator.rate_bytes_per_s, estimator.has_dropped) == (pytest.approx(rate), has_dropped)
+
+
+def estimates(times_s: list[float], jitter_s: float = 0.005) -> list[float]:
+    """The estimated sending times of 15 kB after payloads that took these, three a second, with round trips around 30 ms."""
+    rng, estimator, found = np.random.default_rng(0), LinkEstimator(), []
+    for number, sending_s in enumerate(times_s):
+        for _ in range(3):
+            estimator.on_pong(0.03 + rng.uniform(-jitter_s, jitter_s))
+        estimator.on_pong(0.03 + sending_s, was_alone=False)
+        estimator.on_sent(number, 15_000, number / 3, None)
+        estimator.on_ack(number, number / 3 + sending_s + 0.03 + rng.uniform(-jitter_s, jitter_s))
+        found.append(15_000 / estimator.rate_bytes_per_s)
+    return found
+
+
+@pytest.mark.parametrize("sending_s", [0.006, 0.024, 0.12])
+def test_jitter_is_averaged_away(sending_s: float) -> None:
+    ratios = np.array(estimates([sending_s] * 500)[30:]) / sending_s
+    assert np.mean(abs(np.log(ratios)) < np.log(1.5)) > 0.9
+    assert np.median(ratios) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("then_s", "expected_s"),
+    [([0.22, 0.02], [0.02, 0.02]), ([0.22, 0.22], [0.02, 0.22]), ([0.32], [0.02]), ([0.34], [0.34]), ([0.002], [0.002])],
+    ids=["a lost packet", "a drop", "at most a lost packet", "more than that", "a rise"],
+)
+def test_a_sudden_change_counts_unless_one_lost_packet_explains_it(then_s: list[float], expected_s: list[float]) -> None:
+    assert estimates([0.02] * 20 + then_s, jitter_s=0.0)[20:] == pytest.approx(expected_s)

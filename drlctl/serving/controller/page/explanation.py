@@ -12,9 +12,8 @@ from drlctl.envs.cost.comparison import plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.messages import PARTS, Decision, Observation
-from drlctl.serving.controller.decisions import Answered
-from drlctl.serving.controller.history import Request
+from drlctl.runtime.messages import PARTS, Decision, DecisionOrigin, Observation
+from drlctl.serving.controller.history import DecisionBasis, Request
 from drlctl.serving.controller.page.snapshot import DecisionText, RequestRow, choice_of, decider_of, row_of
 
 NUM_BEST = 4
@@ -50,43 +49,43 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def explain(request: Request, cost_model: CostModel) -> Explanation:
-    """Compute again what the controller computed for this request.  Any thread may call it."""
-    question = request.question
+    """Compute again what the policy computed for this request.  Any thread may call it."""
+    origin = request.origin
     candidates = []
-    if question is not None and question.answer.reason in ("policy", "drift", "stale_telemetry"):
+    if origin is not None and request.basis is not None and origin.reason in ("policy", "drift", "stale_telemetry"):
         with np.errstate(all="ignore"):
-            candidates = _candidates(question, request.ended.decision)
+            candidates = _candidates(origin, request.basis, request.ended.decision)
     return Explanation(
         request=row_of(request, cost_model),
         decider=decider_of(request),
         deadline_s=request.ended.deadline_s,
         parts_s=request.ended.parts_s,
-        observation=question.observation if question is not None else None,
+        observation=origin.observation if origin is not None else None,
         candidates=candidates,
     )
 
 
-def _learned_scores(question: Answered, raw: RawState) -> FloatArray | None:
+def _learned_scores(observation: Observation, basis: DecisionBasis, raw: RawState) -> FloatArray | None:
     """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
-    if question.loaded.bundle is not None:
-        return BundlePolicy(question.loaded.bundle).scores(question.observation)
-    policy = getattr(question.loaded.policy, "inner", None)
+    if basis.loaded.bundle is not None:
+        return BundlePolicy(basis.loaded.bundle).scores(observation)
+    policy = getattr(basis.loaded.policy, "inner", None)
     if not isinstance(policy, Generalist):
         return None
-    scores = np.full(question.cost_model.num_decisions, MASKED_LOGIT)
-    scores[[question.cost_model.find(decision) for decision in policy.decisions]] = -Generalist(policy.cost_model).values(raw)[:, 0]
+    scores = np.full(basis.cost_model.num_decisions, MASKED_LOGIT)
+    scores[[basis.cost_model.find(decision) for decision in policy.decisions]] = -Generalist(policy.cost_model).values(raw)[:, 0]
     return scores
 
 
-def _candidates(question: Answered, taken: Decision | None) -> list[Candidate]:
-    model = question.cost_model
-    raw = RawState.from_observation(question.observation) if model.difficulty else plain_state(question.observation)
+def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> list[Candidate]:
+    model = basis.cost_model
+    raw = RawState.from_observation(origin.observation) if model.difficulty else plain_state(origin.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
     scores = -with_queues
     preferences = None
-    if question.answer.reason == "policy" and (learned := _learned_scores(question, raw)) is not None:
+    if origin.reason == "policy" and (learned := _learned_scores(origin.observation, basis, raw)) is not None:
         scores = learned
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]

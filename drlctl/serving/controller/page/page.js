@@ -8,6 +8,7 @@ const ICONS = {
   cloud: "M7 19a4.5 4.5 0 0 1-.6-9a6 6 0 0 1 11.6 1a4 4 0 0 1 0 8z",
 };
 const SILENT_S = 3;
+const IDLE_PERIOD_S = 60;
 
 let snapshot = null;
 let chosenNumber = null;
@@ -59,8 +60,9 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function faultOf({ name, silent_s, nodes, links }) {
-  if (silent_s > SILENT_S) return `${name} has not reported for ${time(silent_s)}.`;
+function faultOf({ name, silent_s, is_idle, trouble, nodes, links }) {
+  if (silent_s > SILENT_S + (is_idle ? IDLE_PERIOD_S : 0)) return `${name} has not reported for ${time(silent_s)}.`;
+  if (trouble) return `${name} ${trouble}.`;
   return links.length >= nodes.length && `${name} does not reach the ${nodes.length > 1 ? "cloud" : "edge"}.`;
 }
 
@@ -105,7 +107,7 @@ function node(device, tier, index) {
     html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), index ? tier : device.name),
     html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
     meter(device.busy[index]),
-    seen && small(`${seen.num_waiting} waiting, ${time(seen.backlog_s)} of work`),
+    seen && small(device.is_idle && !index ? "idle: reports once a minute" : `${seen.num_waiting} waiting, ${time(seen.backlog_s)} of work`),
     label);
 }
 

@@ -45,6 +45,9 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     emulated: bool
     silent_s: float
+    is_idle: bool
+    trouble: str
+    """As in PolicyView."""
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...]
     busy: tuple[float, ...]
@@ -122,6 +125,8 @@ def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, d
         name=device.name,
         emulated=device.report.emulated,
         silent_s=time.monotonic() - device.heard_at_s,
+        is_idle=device.report.is_idle,
+        trouble=device.trouble,
         nodes=device.report.nodes,
         links=device.report.links,
         busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s for tier in range(3)),
@@ -157,9 +162,9 @@ def choice_of(decision: Decision | None, cost_model: CostModel) -> DecisionText:
 def decider_of(request: Request) -> str:
     """The policy, rule or client whose decision was carried out."""
     by = request.ended.decided_by
-    question = request.question
     if by != "fallback":
-        return {"controller": "the policy", "client": "the client", "nobody": "nobody"}[by]
-    if question is None or question.answer.by != "fallback" or getattr(question.answer.message, "decision", None) != request.ended.decision:
-        return "the device's fallback"
-    return f"the queue price ({question.answer.reason.replace('_', ' ')})"
+        return {"policy": "the policy", "controller": "the policy, in the controller", "client": "the client", "nobody": "nobody"}[by]
+    if request.origin is None:
+        return "the fallback"
+    rule = "the queue price" if request.origin.reason in ("drift", "stale_telemetry", "non_finite") else "the fallback"
+    return f"{rule} ({request.origin.reason.replace('_', ' ')})"

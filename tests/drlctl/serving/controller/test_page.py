@@ -11,12 +11,12 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.serving.controller.decisions import prepare_policy
 from drlctl.serving.controller.history import History, Point
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.decisions import prepare_policy
 from drlctl.serving.http_status import HttpStatus
 from drlctl.serving.node_metrics import NodeHealth
 from drlctl.workflows.comparison.own_policies import served_policy

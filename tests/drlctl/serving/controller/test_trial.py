@@ -8,14 +8,13 @@ import pytest
 from msgspec.structs import replace
 from scipy import stats
 
-from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
 from drlctl.serving.controller.bundle_source import BundleSource
-from drlctl.serving.controller.decisions import LoadedPolicy, prepare
-from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Trial, is_candidates, trial_verdict
+from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Trial, trial_verdict
+from drlctl.serving.decisions import LoadedPolicy, prepare
 from tests.drlctl.serving.world import rule_bundle, share_on, supervised, true_model
 
 
@@ -46,12 +45,20 @@ def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_
     trial = Trial(miss_cost=4.0)
     for _ in range(SHADOW_REQUESTS):
         trial.shadowed(1.0, 1.0, is_drifting=False)
-    trial.ended(0, 1e6, is_of_policy=True)
+    trial.reported(0, 1e6, is_of_policy=True, at_s=0.0)
     while trial.verdict is None:
-        turn = trial.next_turn(is_drifting=False)
-        trial.ended(turn, cost if is_candidates(turn) else 1.0, is_of_policy)
+        trial.reported(trial.turn.number, cost if trial.turn.is_candidates else 1.0, is_of_policy, at_s=0.0)
     assert trial.verdict.result == "rolled_back"
     assert reason in trial.verdict.reason
+
+
+def test_a_trial_ends_if_no_device_takes_part() -> None:
+    trial = Trial(miss_cost=4.0)
+    for _ in range(SHADOW_REQUESTS):
+        trial.shadowed(1.0, 1.0, is_drifting=False)
+    for number in range(20_000):
+        trial.reported(None if number % 2 else 10**6, 1.0, is_of_policy=True, at_s=number / 20)
+    assert trial.verdict == ("rolled_back", "it could decide too few of the requests")
 
 
 @pytest.mark.slow
@@ -61,20 +68,22 @@ def test_a_candidate_that_fits_ends_the_drift_and_a_reload_goes_back() -> None:
     world.run(5)
     supervisor.offer(candidate := for_edge(15))
     assert {each.decided_by for each in world.run(9)} == {"fallback"}, "in the shadow it decides nothing"
-    assert {each.decided_by for each in world.run(10)} == {"fallback", "controller"}
+    assert {each.decided_by for each in world.run(10)} == {"fallback", "policy"}
     assert "on trial" in supervisor.learning
-    world.run(45)
+    world.run(50)
     assert supervisor.loaded is candidate
-    assert {each.decided_by for each in world.run(5)} == {"controller"}
+    assert {each.decided_by for each in world.run(5)} == {"policy"}
     supervisor.replace(operators := prepare(rule_bundle()))
     assert supervisor.loaded is operators
+    world.run(0.25)
+    assert world.policies.present.ref.digest == operators.digest
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "reason"), [("speed", "other machines"), ("policy", "predicted cost")])
 def test_the_shadow_rejects_a_candidate_before_it_decides(wrong: str, reason: str) -> None:
     supervisor, world = supervised()
-    supervisor.offer(for_edge(15) if wrong == "speed" else prepare(rule_bundle(replace(true_model(), queue_factors=(0, 1e4, 1e4)))))
+    supervisor.offer(for_edge(15) if wrong == "speed" else prepare(rule_bundle(replace(true_model(), queue_factors=(0.0, 1e4, 1e4)))))
     assert share_on("edge", world.run(15)) == 1
     assert "rejected" in supervisor.learning
     assert reason in supervisor.learning
@@ -83,14 +92,13 @@ def test_the_shadow_rejects_a_candidate_before_it_decides(wrong: str, reason: st
 @pytest.mark.slow
 def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
     supervisor, world = supervised()
-    before, usual = supervisor.loaded, world.run(1)[0].decision
-    world.hidden_joules = lambda answer: 0.0 if answer.decision == usual else 5.0
-    second_best = QueuePrice(true_model().restrict([each for each in true_model().decisions if each != usual]))
-    supervisor.offer(prepare(rule_bundle())._replace(policy=second_best))
-    assert any(each.decision != usual for each in world.run(30))
+    before, candidate = supervisor.loaded, prepare(rule_bundle(made_at="2021"))
+    world.hidden_joules = lambda origin: 5.0 if origin.digest == candidate.digest else 0.0
+    supervisor.offer(candidate)
+    assert any(each.energy_joules for each in world.run(35))
     assert "rolled back" in supervisor.learning
     assert supervisor.loaded is before
-    assert {each.decision for each in world.run(10)} == {usual}
+    assert not any(each.energy_joules for each in world.run(10))
 
 
 def test_a_candidate_may_not_change_scenario_objective_or_accuracies() -> None:

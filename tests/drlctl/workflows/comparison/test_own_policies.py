@@ -15,7 +15,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decided
-from drlctl.serving.controller.decisions import Controller, prepare_policy
+from drlctl.serving.decisions import GuardedPolicy, prepare_policy
 from drlctl.workflows.comparison import own_policies
 from drlctl.workflows.comparison.own_policies import import_policies, served_policy
 from tests.envs.profiles import make_observation
@@ -78,7 +78,7 @@ def test_a_served_policy_never_stops_the_controller(tmp_path: Path) -> None:
     reasons = {}
     for name in ("Fixed", "Wrong"):
         policy = served_policy(f"rules/from_file.py:{name}")(cost_model)
-        answer = Controller(prepare_policy(policy, cost_model, max_age_s=9.0)).answer(observation)
+        answer = GuardedPolicy(prepare_policy(policy, cost_model, max_age_s=9.0)).answer(observation)
         assert isinstance(answer.message, Decided)
         reasons[name] = answer.by
     assert reasons == {"Fixed": "controller", "Wrong": "fallback"}

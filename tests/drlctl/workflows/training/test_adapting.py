@@ -16,13 +16,12 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
-from drlctl.runtime.transport.frames import to_frames
 from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
 from drlctl.system.status import status_of
 from drlctl.workflows.profiles.refit import mean_rate_per_s, refit
 from drlctl.workflows.training.adapting import Learner, Schedule
 from tests.drlctl.processes import asker, daemon, until
-from tests.drlctl.serving.world import RATE_BYTES_PER_S, World, make_pair, rule_bundle, supervised, true_model
+from tests.drlctl.serving.world import RATE_BYTES_PER_S, World, device_on, make_pair, rule_bundle, supervised, true_model
 
 
 def last_recorded(folder: Path, world: World, number: int) -> list[Recorded]:
@@ -100,10 +99,11 @@ def test_a_learner_needs_the_scenario_of_the_bundle(tmp_path: Path) -> None:
 
 @pytest.mark.live
 def test_a_daemon_adapts_to_a_link_that_stays_slow(tmp_path: Path) -> None:
-    """Drift, recorded requests, training, shadow, trial and swap, with a daemon that answers every question meanwhile."""
+    """Drift, recorded requests, training, shadow, trial and swap, with a device that follows the daemon's rollouts."""
     bundle, folder = save_bundle(rule_bundle(), tmp_path / "bundle"), tmp_path / "learning"
     with daemon(tmp_path / "bundle", "--learning", str(folder)) as process, asker(process.address) as device:
-        world = World(lambda seen, _: device.ask(seen), lambda report, _: device.send(to_frames(report)), {"uplink": 10})
+        world = device_on(device)
+        world.slowdowns = {"uplink": 10}
         world.run(10)
         assert process.metric("drlctl_drifting_devices") == 1
         assert process.metric('drlctl_drift_ratio{part="uplink"}') > 5
@@ -117,7 +117,7 @@ def test_a_daemon_adapts_to_a_link_that_stays_slow(tmp_path: Path) -> None:
         slow_load = [replace(each, at_s=100 * each.at_s) for each in last_recorded(folder, world, 100)]  # the world has no queues
         _, candidate = Learner(make_pair(), bundle, folder, None, 2048).update(slow_load, lambda *_: None)
         until(lambda: "shadow" in process.status()["learning"])
-        world.run(65)
+        world.run(70)
         assert process.status()["digest"] == candidate.manifest.digest, process.status()["learning"]
-        assert {each.decided_by for each in world.run(1)} == {"controller"}
+        assert {each.decided_by for each in world.run(1)} == {"policy"}
         assert (process.metric('drlctl_candidates_total{result="accepted"}'), process.metric("drlctl_drifting_devices")) == (1, 0)

@@ -17,7 +17,7 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile
 from drlctl.runtime.messages import Decided, JobView, LinkView, NodeView, Observation, Refused
-from drlctl.serving.controller.decisions import Controller, prepare
+from drlctl.serving.decisions import GuardedPolicy, prepare
 from drlctl.serving.fallback import DeviceFallback
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import looking, make_observation, make_profile, make_scenario, with_difficulty
@@ -27,14 +27,14 @@ from tests.runtime.protocol_helpers import tiny_manifest
 def test_the_learned_policy_decides() -> None:
     """The learned policy decides recent observations of the bundle's model."""
     observation = make_observation(request_id=7)
-    answer = Controller(prepare(make_bundle())).answer(observation)
+    answer = GuardedPolicy(prepare(make_bundle())).answer(observation)
     assert answer.message == Decided(request_id=7, decision=BundlePolicy(make_bundle()).decide(observation), decided_by="controller")
     assert (answer.by, answer.reason) == ("controller", "policy")
 
 
 def test_an_unknown_model_is_refused() -> None:
     """An observation of a model without a cost model is refused, and the message names the covered model."""
-    answer = Controller(prepare(make_bundle())).answer(make_observation(model="other"))
+    answer = GuardedPolicy(prepare(make_bundle())).answer(make_observation(model="other"))
     assert isinstance(answer.message, Refused)
     assert "digits-cnn" in answer.message.message
     assert (answer.by, answer.reason) == ("nobody", "unknown_model")
@@ -44,8 +44,10 @@ def test_the_queue_price_decides_for_a_model_with_a_cost_model() -> None:
     """Greedy decides for other models that have a cost model."""
     other = make_cost_model("other")
     observation = make_observation(model="other")
-    answer = Controller(prepare(make_bundle()), [other]).answer(observation)
-    assert answer.message == Decided(request_id=1, decision=QueuePrice(other).decide(observation), decided_by="fallback")
+    answer = GuardedPolicy(prepare(make_bundle()), [other]).answer(observation)
+    assert answer.message == Decided(
+        request_id=1, decision=QueuePrice(other).decide(observation), decided_by="fallback", reason="unknown_model"
+    )
     assert (answer.by, answer.reason) == ("fallback", "unknown_model")
 
 
@@ -54,14 +56,14 @@ def test_other_exits_difficulty_is_refused() -> None:
     scenario = looking(make_scenario())
     every = build_cost_model(with_difficulty(make_profile(scenario)), scenario)
     trained_model = every.restrict(make_cost_model().decisions)
-    controller = Controller(prepare(make_bundle(cost_model=trained_model)))
+    controller = GuardedPolicy(prepare(make_bundle(cost_model=trained_model)))
     assert controller.answer(make_observation(difficulty=(0.1,) * 4)).reason == "policy"
     for wrong in ((), (0.1, 0.2)):
         answer = controller.answer(make_observation(difficulty=wrong))
         assert isinstance(answer.message, Refused)
         assert f"of 4 exits, but the device sends that of {len(wrong)}" in answer.message.message
         assert (answer.by, answer.reason) == ("nobody", "other_difficulty")
-    usual = Controller(prepare(make_bundle()))
+    usual = GuardedPolicy(prepare(make_bundle()))
     assert usual.answer(make_observation(difficulty=(0.1,))).message == usual.answer(make_observation()).message
     with pytest.raises(InvalidBundle, match=r"fp32 exit 0, .* got predictions for no exit"):
         usual.loaded.check_successor(prepare(make_bundle(cost_model=trained_model)))
@@ -72,7 +74,7 @@ def test_other_features_are_refused() -> None:
     plain = make_cost_model()
     cold = msgspec.structs.replace(plain, load_s=((0.05, 0.05, 0.05),) * plain.num_decisions)
     for one, other in ((plain, cold), (cold, plain)):
-        controller = Controller(prepare(make_bundle(cost_model=one)))
+        controller = GuardedPolicy(prepare(make_bundle(cost_model=one)))
         with pytest.raises(InvalidBundle, match="trained on features"):
             controller.loaded.check_successor(prepare(make_bundle(cost_model=other)))
         assert controller.loaded.bundle.manifest.cost_model == one
@@ -87,7 +89,7 @@ VIEW = JobView(
 def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
     """The learned policy decides a tau when one is due, the queue price never does, and a bundle for other values of tau is refused."""
     trained_model = msgspec.structs.replace(make_cost_model(), job=TRAITS)
-    controller = Controller(prepare(make_bundle(cost_model=trained_model)))
+    controller = GuardedPolicy(prepare(make_bundle(cost_model=trained_model)))
     due = controller.answer(make_observation(job=VIEW)).message
     assert isinstance(due, Decided)
     assert due.decision.tau in TRAITS.taus
@@ -110,7 +112,7 @@ def test_the_queue_price_decides_with_old_reports(tier: str) -> None:
     """Greedy decides if a reachable node's report is too old."""
     limit_s = make_cost_model().peer_timeout_s
     observation = make_observation(**{f"{tier}__age_s": limit_s * 1.01})
-    answer = Controller(prepare(make_bundle())).answer(observation)
+    answer = GuardedPolicy(prepare(make_bundle())).answer(observation)
     assert (answer.by, answer.reason) == ("fallback", "stale_telemetry")
     assert isinstance(answer.message, Decided)
     assert answer.message.decision == QueuePrice(make_cost_model()).decide(observation)
@@ -119,7 +121,7 @@ def test_the_queue_price_decides_with_old_reports(tier: str) -> None:
 def test_an_unreachable_tier_is_not_stale() -> None:
     """An old report of an unreachable tier does not matter, and the learned policy decides for the device."""
     observation = make_observation(edge__age_s=1e3, edge__reachable=False, cloud__age_s=1e3, cloud__reachable=False)
-    answer = Controller(prepare(make_bundle())).answer(observation)
+    answer = GuardedPolicy(prepare(make_bundle())).answer(observation)
     assert answer.reason == "policy"
     assert isinstance(answer.message, Decided)
     cost_model = make_cost_model()
@@ -129,8 +131,8 @@ def test_an_unreachable_tier_is_not_stale() -> None:
 def test_the_age_limit_can_be_set() -> None:
     """The age limit of reports can be set."""
     observation = make_observation(edge__age_s=0.2)
-    assert Controller(prepare(make_bundle(), max_age_s=0.1)).answer(observation).reason == "stale_telemetry"
-    assert Controller(prepare(make_bundle(), max_age_s=0.3)).answer(observation).reason == "policy"
+    assert GuardedPolicy(prepare(make_bundle(), max_age_s=0.1)).answer(observation).reason == "stale_telemetry"
+    assert GuardedPolicy(prepare(make_bundle(), max_age_s=0.3)).answer(observation).reason == "policy"
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
@@ -138,7 +140,7 @@ def test_the_queue_price_decides_if_scores_are_not_finite(value: float) -> None:
     """Greedy decides if the network's scores are not finite."""
     bundle = make_bundle()
     bundle.arrays["output_weight"][:] = value
-    answer = Controller(prepare(bundle)).answer(make_observation())
+    answer = GuardedPolicy(prepare(bundle)).answer(make_observation())
     assert (answer.by, answer.reason) == ("fallback", "non_finite")
 
 
@@ -148,14 +150,14 @@ def test_an_observation_without_reachable_decision_is_refused() -> None:
     leaves = [decision for decision, num_bytes in zip(cost_model.decisions, cost_model.uplink_bytes, strict=True) if num_bytes > 0]
     bundle = make_bundle(cost_model=cost_model.restrict(leaves))
     bundle.arrays["output_weight"][:] = math.nan
-    answer = Controller(prepare(bundle)).answer(make_observation(edge__reachable=False, cloud__reachable=False))
+    answer = GuardedPolicy(prepare(bundle)).answer(make_observation(edge__reachable=False, cloud__reachable=False))
     assert isinstance(answer.message, Refused)
     assert (answer.by, answer.reason) == ("nobody", "no_decision")
 
 
 def test_a_bundle_of_another_catalogue_is_refused() -> None:
     """A bundle for another catalogue is refused, and the old one stays in use."""
-    controller = Controller(prepare(make_bundle()))
+    controller = GuardedPolicy(prepare(make_bundle()))
     before = controller.loaded
     fewer = make_cost_model().restrict(make_cost_model().decisions[:20])
     assert decisions_digest(fewer.decisions) != decisions_digest(make_cost_model().decisions)
@@ -196,10 +198,10 @@ _observation = st.builds(
 
 
 @lru_cache
-def believing_controllers() -> tuple[Controller, ...]:
+def believing_controllers() -> tuple[GuardedPolicy, ...]:
     """Controllers without an age limit for reports, without and with tau."""
     trained_model = msgspec.structs.replace(make_cost_model(), job=TRAITS)
-    return tuple(Controller(prepare(make_bundle(cost_model=each), max_age_s=math.inf)) for each in (make_cost_model(), trained_model))
+    return tuple(GuardedPolicy(prepare(make_bundle(cost_model=each), max_age_s=math.inf)) for each in (make_cost_model(), trained_model))
 
 
 @pytest.mark.slow
@@ -224,4 +226,4 @@ def test_a_bundle_is_only_for_its_version_of_the_model() -> None:
     with pytest.raises(InvalidProfile, match=f"but the device has version {manifest.version}"):
         DeviceFallback(bundle.manifest.cost_model).check_version(manifest)
     for trained, version, by in ((bundle, "trained", "controller"), (bundle, "other", "nobody"), (make_bundle(), "other", "controller")):
-        assert Controller(prepare(trained)).answer(msgspec.structs.replace(make_observation(), version=version)).by == by
+        assert GuardedPolicy(prepare(trained)).answer(msgspec.structs.replace(make_observation(), version=version)).by == by

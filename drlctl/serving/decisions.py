@@ -1,4 +1,4 @@
-"""The decisions of the daemon, without input and output: an observation gives a decision and its reason.
+"""A policy with the checks around it, on a device and in the controller: an observation gives a decision and its reason.
 
     observation of the bundle's model, fresh, finite scores    the learned policy decides      policy
     ... of another model that has a cost model                 the queue price decides         unknown_model
@@ -15,7 +15,7 @@ The queue price uses the cost model in the bundle.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,9 +26,9 @@ from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.messages import Decided, Observation, Refused
+from drlctl.runtime.messages import Decided, Observation, PolicyRef, Reason, Refused
+from drlctl.runtime.messages.common import LARGEST
 
-Reason = Literal["policy", "unknown_model", "other_difficulty", "drift", "stale_telemetry", "non_finite", "no_decision"]
 REFITTED = ("device_s", "edge_s", "cloud_s", "files", "overheads", "link_ranges", "queue_factors")
 """The fields of a cost model that a learner may change."""
 
@@ -60,6 +60,12 @@ class LoadedPolicy(NamedTuple):
     def digest(self) -> str:
         """Digest of the bundle; empty without one."""
         return self.bundle.manifest.digest if self.bundle is not None else ""
+
+    def ref(self, max_drift: float) -> PolicyRef | None:
+        """The name under which devices get it; None if it has no files."""
+        if self.bundle is None or self.bundle.files is None:
+            return None
+        return PolicyRef(digest=self.digest, max_drift=min(max_drift, LARGEST), max_age_s=min(self.max_age_s, LARGEST))
 
     def check_successor(self, other: LoadedPolicy) -> None:
         """Raise InvalidBundle unless `other` may replace this policy.
@@ -94,16 +100,6 @@ def check_refitted(before: CostModel, after: CostModel) -> None:
         raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
 
 
-class Answered(NamedTuple):
-    """An answered observation, with all that is needed to explain the answer."""
-
-    observation: Observation
-    answer: Reply
-    loaded: LoadedPolicy
-    cost_model: CostModel
-    """The policy's own; during drift with the measured speeds."""
-
-
 def prepare(bundle: Bundle, max_age_s: float | None = None) -> LoadedPolicy:
     """Make a bundle ready.  Without `max_age_s`, telemetry is stale after the peer timeout."""
     return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, max_age_s, bundle)
@@ -117,8 +113,8 @@ def prepare_policy(policy: Policy, cost_model: CostModel, max_age_s: float | Non
     return LoadedPolicy(cost_model, bundle, policy, rule, cost_model.peer_timeout_s if max_age_s is None else max_age_s)
 
 
-class Controller:
-    """Answers observations with one policy."""
+class GuardedPolicy:
+    """Answers observations with one policy, or with a rule where that policy cannot be trusted."""
 
     def __init__(self, loaded: LoadedPolicy, others: Sequence[CostModel] = ()) -> None:
         """`others`: cost models of other models than the bundle's, for which the queue price decides."""
@@ -172,4 +168,4 @@ def _fall_back(rule: Policy, observation: Observation, reason: Reason) -> Reply:
         decision = rule.decide(observation)
     except (NoDecision, ArithmeticError, ValueError) as exc:
         return Reply(Refused(request_id=observation.request_id, message=f"{reason}, and the rule has no decision: {exc}"), "no_decision")
-    return Reply(Decided(request_id=observation.request_id, decision=decision, decided_by="fallback"), reason)
+    return Reply(Decided(request_id=observation.request_id, decision=decision, decided_by="fallback", reason=reason), reason)

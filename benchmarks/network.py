@@ -1,0 +1,194 @@
+"""Three hosts in network namespaces, deployed as in docs/deploy.md, on links that drlctl does not emulate.
+
+    device --wire-- modem --rate and buffer--> edge, controller --wire-- cloud
+
+The kernel limits the uplink (tbf) and runs TCP (CUBIC).  The wires delay and lose packets (wire.py).  Each host has its own keys
+and cache.  The process that uses this module is the device's host, so it must first call `become_device`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+
+UNSHARE = ("unshare", "--map-root-user", "--net")
+PREFIXES = {4: "10.23.{}.{}", 6: "fd23:{}::{}"}
+"""IP version -> the address of a host on a link."""
+PLACES = {"device": (1, 1), "edge": (2, 2), "cloud": (3, 2)}
+"""Host -> its link, and its number there."""
+PORTS = {"device": 7000, "edge": 7000, "cloud": 7000, "controller": 7003}
+WAN_DELAY_S = 0.01
+LEAST_BUFFER_BYTES = 30_000
+
+
+def why_impossible() -> str:
+    """What this machine lacks for the network; empty if nothing."""
+    if missing := [tool for tool in ("unshare", "nsenter", "ip", "tc") if shutil.which(tool) is None]:
+        return f"needs Linux with {', '.join(missing)}"
+    trial = "ip tuntap add dev trial mode tun && tc qdisc add dev trial root tbf rate 1mbit burst 1600 limit 30000"
+    done = subprocess.run([*UNSHARE, "sh", "-c", trial], capture_output=True, text=True, check=False)
+    return f"needs network namespaces with TUN and tbf: {done.stderr.strip()}" if done.returncode else ""
+
+
+def become_device() -> None:
+    """Start this program again in a network namespace of its own, unless it is there."""
+    if "DRLCTL_IS_DEVICE" not in os.environ:
+        if reason := why_impossible():
+            sys.exit(f"error: this {reason}")
+        os.execvpe(UNSHARE[0], [*UNSHARE, *sys.orig_argv], {**os.environ, "DRLCTL_IS_DEVICE": "1", "OMP_NUM_THREADS": "1"})
+
+
+class Network:
+    """The hosts and their links, with only this version of IP.  `stack` ends all processes."""
+
+    def __init__(self, stack: ExitStack, ip_version: int = 4) -> None:
+        self._stack = stack
+        self._version = ip_version
+        self._pids = {"device": os.getpid()}
+        for host in ("modem", "edge", "cloud"):
+            holder = self.spawn("device", "unshare", "--net", "sh", "-c", "echo; read line", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert holder.stdout is not None
+            holder.stdout.readline()
+            self._pids[host] = holder.pid
+        for host in self._pids:
+            self.shell(host, "ip link set lo up; echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding")
+            self.shell(host, "echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
+        self._uplink = self._wire("modem", "device")
+        wan = self._wire("edge", "cloud")
+        self.shell("modem", f"ip link add name neck type veth peer name neck netns {self._pids['edge']}")
+        ends = (("device", "far", 1, 1), ("modem", "near", 1, 2), ("modem", "neck", 2, 1), ("edge", "neck", 2, 2))
+        for host, interface, link, number in (*ends, ("edge", "near", 3, 1), ("cloud", "far", 3, 2)):
+            self.shell(host, f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface} up txqueuelen 10000")
+        for host, link, number in (("device", 1, 2), ("modem", 2, 2), ("edge", 2, 1), ("cloud", 3, 1)):
+            self.shell(host, f"ip -{ip_version} route add default via {self.ip(link, number)} congctl cubic")
+        self._set(wan, WAN_DELAY_S, 0.0)
+        self.set_link(20)
+
+    def ip(self, link: int, number: int) -> str:
+        return PREFIXES[self._version].format(link, number)
+
+    def _on(self, link: int, number: int) -> str:
+        return f"{self.ip(link, number)}/{24 if self._version == 4 else 64}"
+
+    def place(self, host: str) -> str:
+        """The host's address, as it stands before a port."""
+        return self.ip(*PLACES[host]) if self._version == 4 else f"[{self.ip(*PLACES[host])}]"
+
+    @property
+    def everywhere(self) -> str:
+        """The same for all interfaces of a host."""
+        return "0.0.0.0" if self._version == 4 else "[::]"
+
+    def spawn(self, host: str, *command: object, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a process on a host."""
+        process = self._stack.enter_context(
+            subprocess.Popen(["nsenter", "--target", str(self._pids[host]), "--net", *map(str, command)], **options)
+        )
+        self._stack.callback(process.kill)
+        return process
+
+    def shell(self, host: str, script: str) -> None:
+        subprocess.run(["nsenter", "--target", str(self._pids[host]), "--net", "sh", "-ec", script], check=True, stdout=subprocess.DEVNULL)
+
+    def _wire(self, near: str, far: str) -> subprocess.Popen[bytes]:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        wire = self.spawn(near, sys.executable, Path(__file__).with_name("wire.py"), "near", "far", **pipes)
+        assert wire.stdout is not None
+        wire.stdout.readline()
+        self.shell(near, f"ip link set far netns {self._pids[far]}")
+        return wire
+
+    def _set(self, wire: subprocess.Popen[bytes], delay_s: float, loss: float) -> None:
+        assert wire.stdin is not None
+        wire.stdin.write(f"{delay_s} {loss}\n".encode())
+
+    def set_link(self, mbit: float, round_trip_s: float = 0.03, buffer_s: float = 0.1, loss: float = 0.0) -> None:
+        """Set the uplink.  The downlink has the same delay and loss, and no limit."""
+        self.set_rate(mbit, max(LEAST_BUFFER_BYTES, mbit * 125_000 * buffer_s))
+        self._set(self._uplink, round_trip_s / 2, loss)
+
+    def set_rate(self, mbit: float, buffer_bytes: float) -> None:
+        burst_bytes = max(1600, mbit * 40)
+        self.shell(
+            "modem", f"tc qdisc replace dev neck root tbf rate {mbit * 1e3:.0f}kbit burst {burst_bytes:.0f} limit {buffer_bytes:.0f}"
+        )
+
+    def change_address(self) -> None:
+        """The device gets another address, and its connections are not told."""
+        route = f"ip -{self._version} route replace default via {self.ip(1, 2)} congctl cubic"
+        self.shell("device", f"ip address del {self._on(1, 1)} dev far; ip address add {self._on(1, 77)} dev far; {route}")
+
+
+class Site:
+    """The processes of drlctl on a network.  `work` keeps keys, caches and logs, and has the scenario `my.toml`."""
+
+    def __init__(self, network: Network, work: Path, model_dir: Path) -> None:
+        self.network = network
+        self.work = work
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._model_dir = model_dir
+        if not self.keys("me").exists():
+            for user in (*PLACES, "me"):
+                make_keys(self.keys(user))
+            allow(self.keys("cloud"), "edge", self._key("edge"), ("peer",))
+            allow(self.keys("edge"), "device", self._key("device"), ("peer",))
+            for host in PLACES:
+                allow(self.keys(host), "me", self._key("me"), ("client", "trainer"))
+
+    def keys(self, user: str) -> Path:
+        return self.work / user / "keys"
+
+    def _key(self, user: str) -> str:
+        return Keyring(self.keys(user)).own.public
+
+    def address(self, name: str) -> str:
+        """Of a node or the controller, as the device's host reaches it."""
+        host = "edge" if name == "controller" else name
+        return f"tcp://{self._key(host)}@{'localhost' if name == 'device' else self.network.place(host)}:{PORTS[name]}"
+
+    def drlctl(self, host: str, user: str, *arguments: object, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a command.  The user `me` has the models of whoever runs this."""
+        own = [f"DRLCTL_KEYS={self.keys(user)}", *([f"DRLCTL_CACHE={self.work / user / 'cache'}"] if user != "me" else [])]
+        return self.network.spawn(host, "env", *own, sys.executable, "-m", "drlctl", *arguments, cwd=self.work, **options)
+
+    def start_node(self, tier: str, *options: object) -> None:
+        """Start a node again.  Without --model, it has the model's folder."""
+        above = {"device": "edge", "edge": "cloud"}.get(tier)
+        model = () if "--model" in options else ("--model-dir", self._model_dir)
+        upstream = ("--upstream", self.address(above)) if above else ()
+        self._start(tier, tier, "node", "--tier", tier, "--scenario", "my.toml", "--emulate", *model, *upstream, *options)
+
+    def start_controller(self, bundle: Path, *options: object) -> None:
+        self._start("controller", "edge", "serve", bundle, *options)
+
+    def _start(self, name: str, host: str, *arguments: object) -> None:
+        self.kill(name)
+        listen = f"tcp://{self.network.everywhere}:{PORTS[name]}"
+        with (self.work / f"{name}.log").open("ab") as log:
+            process = self.processes[name] = self.drlctl(host, host, *arguments, "--listen", listen, stdout=subprocess.PIPE, stderr=log)
+        assert process.stdout is not None
+        assert json.loads(process.stdout.readline() or "{}").get("ready"), self.log(name)[-2000:]
+
+    def kill(self, name: str) -> None:
+        if (process := self.processes.pop(name, None)) is not None:
+            process.kill()
+            process.wait()
+
+    def log(self, name: str) -> str:
+        return (self.work / f"{name}.log").read_text()
+
+    @contextmanager
+    def client(self, name: str = "device", user: str = "me") -> Iterator[Session]:
+        with Context(str(self.keys(user))) as context, Session(context, self.address(name)) as session:
+            yield session

@@ -1,0 +1,62 @@
+"""The interfaces of the policies in a device's own process. drlctl/serving/device_policy.py implements them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.messages import Decision, DeviceReport, Drift, Observation, PolicyRef, Reason
+
+
+class Fallback(Protocol):
+    """A rule that decides when no policy does."""
+
+    def __call__(self, observation: Observation) -> Decision:
+        """Decide one request."""
+
+    def check_version(self, manifest: Manifest) -> None:
+        """Raise InvalidInput if the rule was made for another version of the model."""
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """Compare the rule's predictions with a report."""
+
+    @property
+    def drift(self) -> tuple[Drift, ...]:
+        """The result of that comparison so far."""
+
+
+class OwnDecision(NamedTuple):
+    """The answer of a device's policy."""
+
+    decision: Decision | None
+    """None if the fallback must decide."""
+    reason: Reason
+    took_s: float
+
+
+class DevicePolicy(Protocol):
+    """A learned policy for one model."""
+
+    ref: PolicyRef
+    model: str
+
+    @property
+    def fallback(self) -> Fallback:
+        """The queue price on the policy's cost model."""
+
+    def decide(self, observation: Observation) -> OwnDecision:
+        """Decide one request. Raises nothing."""
+
+
+class PolicyStore(Protocol):
+    """Verifies a device's policies, and keeps one of them on disk. That is slow, so another thread does it."""
+
+    def load(self, ref: PolicyRef, files: Sequence[bytes], models: Sequence[Manifest]) -> DevicePolicy:
+        """The policy in the files of a BundleFound. Raises DrlctlError unless it is intact, trusted, and made for one of the models."""
+
+    def save(self, policy: DevicePolicy | None) -> None:
+        """Keep the policy for the next start; None: forget the kept one. Raises OSError."""
+
+    def first(self, models: Sequence[Manifest]) -> DevicePolicy | None:
+        """The policy with which the device starts. Raises DrlctlError if its configuration names one that it cannot use."""

@@ -1,0 +1,173 @@
+"""What the kernel knows about a TCP connection of libzmq, and what follows from it: progress, silence and time limits.
+
+Only Linux has these counts. On other systems, a connection shows no progress between two messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import math
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+
+HEARTBEAT_BYTES = 128
+"""Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
+UNACKNOWLEDGED_S = 1.4
+"""Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
+
+A new connection is then faster than the old one, whose pauses between repetitions double, and it also works from a new address."""
+ROUND_TRIPS = 4
+"""Round trips by which time limits are longer. A lost packet takes three: to notice the loss, to repeat it, and for a second loss."""
+_TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQ4xII52xQQ8xI")
+"""Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
+_EXAMPLE_HOSTS = ("192.0.2.1", "2001:db8::1")
+"""Addresses to which only a default route leads. Source: RFC 5737 and RFC 3849."""
+_ANY_PORT = 9
+
+
+class Traffic(NamedTuple):
+    """The counts of a connection. Zeros for other connections than TCP, and for counts that a system does not have."""
+
+    after_gap_sent: int = 0
+    """Packets that the other side has received after one that it lacks."""
+    round_trip_us: int = 0
+    """Smoothed, with the time in buffers."""
+    acknowledged_bytes: int = 0
+    received_bytes: int = 0
+    received: int = 0
+    """Packets received, acknowledgements included."""
+    unsent_bytes: int = 0
+    sent_bytes: int = 0
+    """Repetitions included."""
+    repeated_bytes: int = 0
+    after_gap_received: int = 0
+    """Packets received after one that is missing."""
+
+    @property
+    def written_bytes(self) -> int:
+        """All bytes that the kernel has accepted for sending."""
+        return self.sent_bytes - self.repeated_bytes + self.unsent_bytes
+
+    @property
+    def allowance_s(self) -> float:
+        """The time by which limits are longer on this connection."""
+        return ROUND_TRIPS * self.round_trip_us / 1e6
+
+
+class ConnectionProgress:
+    """Tells a slow connection from a silent peer, by looks at its traffic. The peer is expected to answer what it gets."""
+
+    def __init__(self) -> None:
+        self._traffic = Traffic()
+        self._has_message = False
+        """Whether a message has arrived since the last look."""
+        self._has_question = False
+        """Whether one was sent since the last one arrived."""
+        self._new_bytes = 0
+        """Sent since the last look. The kernel may not have them yet."""
+        self._question_end = 0
+        """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
+        self._waiting_since_s = math.inf
+
+    def sent(self, num_bytes: int) -> None:
+        """A message was given to libzmq."""
+        self._has_question = True
+        self._new_bytes += num_bytes
+
+    def received(self) -> None:
+        """A whole message has arrived."""
+        self._has_message = True
+        self._has_question = False
+        self._question_end = 0
+        self._waiting_since_s = math.inf
+
+    def look(self, now: Traffic, at_s: float) -> bool:
+        """Whether the connection has moved since the last look, so that the peer is not to blame for its silence.
+
+        That is so while a question is still on its way there, while an answer arrives in parts, and while packets wait for a lost one.
+        Later questions do not count, because the system of a process that hangs still acknowledges them.
+        """
+        before = self._traffic
+        has_part = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
+        is_taken = before.acknowledged_bytes < now.acknowledged_bytes and (
+            now.unsent_bytes > 0 or before.acknowledged_bytes < self._question_end
+        )
+        has_gap = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
+        if self._has_question and (not self._question_end or now.unsent_bytes):
+            self._question_end = max(now.written_bytes, before.written_bytes + self._new_bytes)
+        self._traffic = now
+        self._new_bytes = 0
+        self._has_message = False
+        is_moving = has_part or is_taken or has_gap
+        if self._has_question:
+            self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
+        return is_moving
+
+    def is_silent(self, limit_s: float, at_s: float) -> bool:
+        """Whether a question has had neither answer nor progress for `limit_s` and some round trips."""
+        return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s
+
+
+def traffic(fd: int) -> Traffic:
+    """The present counts of a connection. `fd`: -1 if there is none."""
+    if fd < 0 or sys.platform != "linux":
+        return Traffic()
+    try:
+        with _borrowed(fd) as connection:
+            info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FORMAT.size)
+    except OSError:
+        return Traffic()  # not TCP, or closed since
+    return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))
+
+
+def limit_unacknowledged(fd: int, limit_s: float) -> None:
+    """Let the kernel end a connection whose data are not acknowledged for this long. Source: RFC 5482, user timeout."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), _borrowed(fd) as connection:  # not TCP, or closed since
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limit_s * 1000))
+
+
+def abort(fd: int) -> None:
+    """Shut a connection down. libzmq then closes its descriptor, which resets the connection."""
+    with contextlib.suppress(OSError), _borrowed(fd) as connection:  # it has ended already
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+@contextlib.contextmanager
+def _borrowed(fd: int) -> Iterator[socket.socket]:
+    """libzmq's socket as one of Python, which does not close it."""
+    connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=fd)
+    try:
+        yield connection
+    finally:
+        connection.detach()
+
+
+def needs_ipv6(host: str) -> bool:
+    """Whether a connection to this host, given by number or name, must use IPv6. libzmq tries only one of the two protocols.
+
+    IPv4 comes first, because a node that listens on 0.0.0.0 has no other. If a name is not known yet, this host's routes decide.
+    """
+    with contextlib.suppress(ValueError):  # it is a name
+        return ipaddress.ip_address(host).version == 6
+    for by_ipv4, by_ipv6 in ((host, host), _EXAMPLE_HOSTS):
+        if _has_route(by_ipv4, socket.AF_INET):
+            return False
+        if _has_route(by_ipv6, socket.AF_INET6):
+            return True
+    return False
+
+
+def _has_route(host: str, family: socket.AddressFamily) -> bool:
+    """Whether the host has an address of this family to which packets can be sent. None is sent."""
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, _ANY_PORT))
+    except (OSError, ValueError, TypeError):
+        return False
+    return True

@@ -1,0 +1,171 @@
+"""Tests of a device that decides with its own copy of a policy, and of one whose controller is late."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+from drlctl.runtime.messages import (
+    BundleFound,
+    BundleQuery,
+    Decided,
+    Decision,
+    DeviceReport,
+    Message,
+    Observation,
+    Outcome,
+    PolicyRef,
+    Reason,
+    Rollout,
+    StartEpisode,
+    TrialTurn,
+    Work,
+)
+from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.device.policies import RETRY_S, Policies
+from drlctl.runtime.protocol.events import Instruction, LoadPolicy, PolicyLoaded, PolicySaved, Received, SavePolicy
+from drlctl.runtime.protocol.policy import OwnDecision
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, pack
+from tests.runtime.protocol_helpers import LOGITS, FixedFallback, computed, decision, make_device, received, runs, sent, submit, tick
+
+ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
+FILES = [np.frombuffer(b"file", np.uint8)] * 3
+
+
+@dataclass
+class FixedPolicy:
+    """A policy whose digest repeats one character."""
+
+    character: str
+    decision: Decision | None = ON_EDGE
+    reason: Reason = "policy"
+    model: str = "tiny"
+    fallback = FixedFallback(lambda _: EARLY)
+
+    @property
+    def ref(self) -> PolicyRef:
+        return PolicyRef(digest=self.character * 64, max_drift=2.0, max_age_s=1.0)
+
+    def decide(self, observation: Observation) -> OwnDecision:
+        return OwnDecision(self.decision, self.reason, 0.001)
+
+
+def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
+    return device.handle(received(message, FILES if isinstance(message, BundleFound) else None, at_s=at_s, source="controller"))
+
+
+def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:
+    return [one for one in instructions if isinstance(one, kind)]
+
+
+def finish(device: DeviceMachine, request_id: int, at_s: float) -> tuple[Outcome, DeviceReport]:
+    (outcome,) = sent(device.handle(computed(request_id, at_s + 0.002, at_s + 0.1, [LOGITS])), "down")
+    (report,) = sent(device.handle(tick(at_s + 0.1)), "controller")
+    return outcome, report
+
+
+def test_the_policy_decides_without_a_question_and_the_report_says_so() -> None:
+    device = make_device(controller=True, policy=FixedPolicy("a", ON_DEVICE))
+    out = device.handle(submit(1, 1.0))
+    assert (len(runs(out)), sent(out, "controller")) == (1, [])
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, outcome.breakdown.decision_s) == ("policy", pytest.approx(0.001))
+    assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
+    (origin,) = report.origins
+    assert (origin.reason, origin.digest, origin.age_s, report.policy.digest) == ("policy", "a" * 64, pytest.approx(0.1), "a" * 64)
+
+
+@pytest.mark.parametrize(
+    ("policy", "reason", "taken"),
+    [
+        (FixedPolicy("a", ON_DEVICE, "drift"), "drift", ON_DEVICE),
+        (FixedPolicy("a", None, "no_decision"), "no_decision", EARLY),
+        (FixedPolicy("a", decision((0, 9))), "bad_decision", EARLY),
+    ],
+)
+def test_a_rule_in_place_of_the_policy_counts_as_the_fallback(policy: FixedPolicy, reason: str, taken: Decision) -> None:
+    device = make_device(controller=True, policy=policy)
+    device.handle(submit(1, 1.0))
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, outcome.decision, report.origins[0].reason) == ("fallback", taken, reason)
+    assert device.node.counters["fallbacks"] == 1
+
+
+def test_other_models_and_episodes_are_still_asked_for() -> None:
+    assert sent(make_device(controller=True, policy=FixedPolicy("a", model="other")).handle(submit(1, 1.0)), "controller")
+    device = make_device(controller=True, policy=FixedPolicy("a"))
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0))
+    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
+
+
+def test_the_old_policy_decides_until_the_new_one_is_ready_which_is_then_saved() -> None:
+    old, new = FixedPolicy("a"), FixedPolicy("b", ON_DEVICE)
+    device = make_device(controller=True, policy=old)
+    assert sent(tell(device, Rollout(present=new.ref)), "controller") == [BundleQuery(digest=new.ref.digest)]
+    assert tell(device, Rollout(present=new.ref)) == [], "it has just asked"
+    assert tell(device, BundleFound(digest="c" * 64)) == []
+    assert tell(device, BundleFound(digest=new.ref.digest)) == [LoadPolicy(ref=new.ref, files=(b"file",) * 3)]
+    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "up")] == [Work]
+    assert of_kind(SavePolicy, device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=1.0))) == [SavePolicy(policy=new)]
+    assert len(runs(device.handle(submit(2, 1.0)))) == 1
+    assert of_kind(SavePolicy, tell(device, Rollout())) == [], "one job at a time"
+    assert device.handle(PolicySaved(at_s=1.0)) == [SavePolicy(policy=None)]
+    assert [type(message) for message in sent(device.handle(submit(3, 1.0)), "controller")] == [Observation]
+
+
+def test_a_refused_bundle_changes_nothing_and_is_verified_again_without_a_download() -> None:
+    old, new = FixedPolicy("a"), FixedPolicy("b")
+    device = make_device(controller=True, policy=old)
+    tell(device, Rollout(present=new.ref))
+    tell(device, BundleFound(digest=new.ref.digest))
+    device.handle(PolicyLoaded(ref=new.ref, policy=None, error="not trusted" + "!" * 1000, at_s=1.0))
+    (report,) = sent(device.handle(tick(1.0)), "controller")
+    assert report.policy.digest == old.ref.digest
+    assert report.policy.trouble.startswith("does not use its controller's bundle: not trusted")
+    assert tell(device, Rollout(present=new.ref), 2.0) == []
+    assert [type(one) for one in tell(device, Rollout(present=new.ref), 1.0 + RETRY_S)] == [LoadPolicy]
+    device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=12.0))
+    assert device.status(0, 12.0).policy.trouble == ""
+
+
+def test_only_the_own_controller_gives_policies() -> None:
+    device = make_device(controller=True, policy=FixedPolicy("a"))
+    device.handle(Received(source="controller", peer=b"of an episode", message=Rollout(), payload=NO_PAYLOAD, num_bytes=1, at_s=1.0))
+    device.handle(received(Rollout(), at_s=1.0))
+    assert device.status(0, 1.0).policy.digest == "a" * 64
+
+
+def test_a_candidate_decides_only_in_its_turn_which_ends_without_the_controller() -> None:
+    present, candidate = FixedPolicy("a"), FixedPolicy("b")
+    policies = Policies(b"controller", present)
+    rollout = Rollout(present=present.ref, candidate=candidate.ref, turn=TrialTurn(number=5, is_candidates=True))
+    policies.on_rollout(rollout, 0.0)
+    assert policies.assign("tiny") == (present, None), "without the candidate, it takes no part"
+    policies.on_found(BundleFound(digest=candidate.ref.digest), pack(FILES), 0.0)
+    assert policies.on_loaded(PolicyLoaded(ref=candidate.ref, policy=candidate, at_s=0.0)) == [], "a candidate is not saved"
+    assert [policies.assign("tiny") for _ in range(MAX_TURN_REQUESTS + 1)] == [(candidate, 5)] * MAX_TURN_REQUESTS + [(present, None)]
+    assert of_kind(SavePolicy, policies.on_rollout(Rollout(present=candidate.ref), 1.0)) == [SavePolicy(policy=candidate)]
+    assert policies.assign("tiny") == (candidate, None)
+
+
+def test_a_device_stops_waiting_for_a_controller_that_is_always_late_until_it_is_in_time() -> None:
+    """The budget is 20 ms, and there are ten requests a second."""
+    device = make_device(controller=True, fallback=lambda _: ON_EDGE, max_in_flight=1000)
+    tell(device, Rollout())
+
+    def ask(number: int, round_trip_s: float) -> int:
+        at_s = 1 + number / 10
+        questions = sent(device.handle(submit(number, at_s, deadline_s=100)), "controller")
+        device.handle(tick(at_s + round_trip_s))
+        for question in questions:
+            tell(device, Decided(request_id=question.request_id, decision=ON_DEVICE), at_s + round_trip_s)
+        return len(questions)
+
+    assert sum(ask(number, 0.03) for number in range(200)) < 20
+    assert device.node.counters["decision_timeouts"] == 3
+    assert "too late" in device.status(0, 21.0).policy.trouble
+    assert [ask(number, 0.01) for number in range(200, 300)][-40:] == [1] * 40
+    assert device.status(0, 31.0).policy.trouble == ""

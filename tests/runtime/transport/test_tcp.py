@@ -1,0 +1,59 @@
+"""Tests of how a slow connection is told from a silent peer."""
+
+from __future__ import annotations
+
+import socket
+import sys
+
+import pytest
+
+from drlctl.runtime.transport import tcp
+from drlctl.runtime.transport.tcp import ConnectionProgress, Traffic, needs_ipv6, traffic
+from tests.runtime.live_helpers import wait_until
+
+
+def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:
+    return Traffic(sent_bytes=sent_bytes, acknowledged_bytes=acknowledged_bytes, round_trip_us=500_000)
+
+
+def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not() -> None:
+    """The kernel gets the photograph only after the first look.  The peer hangs, and its system goes on acknowledging."""
+    progress = ConnectionProgress()
+    progress.sent(300_000)
+    assert not progress.look(counts(0, 0), 0.0)
+    assert [progress.look(counts(300_000, done), 1.0) for done in (100_000, 100_000, 300_000)] == [True, False, True]
+    progress.sent(300_000)
+    assert [progress.look(counts(600_000, done), 2.0) for done in (400_000, 600_000)] == [False, False]
+    assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), "1 + 10 + 4 round trips"
+    progress.received()
+    assert not progress.is_silent(10.0, 1000.0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the counts")
+def test_the_counts_are_those_of_the_kernel() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+    ):
+        near.sendall(bytes(1000))
+        far.sendall(bytes(70))
+        wait_until(lambda: traffic(near.fileno())[2:4] == (1001, 70), "the acknowledgement; the first packet counts as a byte")
+        now = traffic(near.fileno())
+    assert now.written_bytes == 1000
+    assert 0 < now.round_trip_us < 10**7
+
+
+@pytest.mark.parametrize(
+    ("routes", "expected"),
+    [
+        ({("edge", 4), ("edge", 6)}, False),
+        ({("edge", 6), ("192.0.2.1", 4)}, True),
+        ({("2001:db8::1", 6)}, True),
+        ({("2001:db8::1", 6), ("192.0.2.1", 4)}, False),
+        (set(), False),
+    ],
+)
+def test_a_name_uses_ipv6_only_if_ipv4_does_not_lead_there(monkeypatch: pytest.MonkeyPatch, routes: set[object], expected: bool) -> None:
+    monkeypatch.setattr(tcp, "_has_route", lambda host, family: (host, 4 if family == socket.AF_INET else 6) in routes)
+    assert needs_ipv6("edge") == expected
