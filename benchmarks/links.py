@@ -61,6 +61,7 @@ while True:
     session.send(question, timeout_s=60)
     session.dealer.recv()"""
 IDLE_S, COUNTED_S = 30, 120
+MODEM_BUFFER_BYTES = 500_000
 
 
 class Experiments:
@@ -191,7 +192,12 @@ class Experiments:
                 self._play(f"5 Mbit/s beside another upload, buffer {buffer_s} s", per_s=2)
         if self._trace is not None:
             rates = itertools.cycle(_drive(self._trace))
-            with self._beside(lambda: (self._network.set_rate(next(rates), 500_000), time.sleep(0.5))):
+
+            def next_rate() -> None:
+                self._network.set_rate(next(rates), MODEM_BUFFER_BYTES)
+                time.sleep(0.5)
+
+            with self._beside(next_rate):
                 self._play("a drive", 45, per_s=2)
 
     def estimates(self) -> None:
@@ -318,7 +324,6 @@ def main() -> None:
     if unknown := set(given.experiments) - set(EXPERIMENTS):
         parser.error(f"there is no experiment {', '.join(unknown)}")
     become_device()
-    sys.stdout.reconfigure(line_buffering=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     model_dir = ensure_model(given.model)
     given.work.mkdir(parents=True, exist_ok=True)

@@ -46,7 +46,9 @@ def become_device() -> None:
     if "DRLCTL_IS_DEVICE" not in os.environ:
         if reason := why_impossible():
             sys.exit(f"error: this {reason}")
-        os.execvpe(UNSHARE[0], [*UNSHARE, *sys.orig_argv], {**os.environ, "DRLCTL_IS_DEVICE": "1", "OMP_NUM_THREADS": "1"})
+        os.execvpe(
+            UNSHARE[0], [*UNSHARE, *sys.orig_argv], {**os.environ, "DRLCTL_IS_DEVICE": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+        )
 
 
 class Network:

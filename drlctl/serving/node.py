@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from drlctl.console.exit_codes import report
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
-from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
@@ -48,7 +49,10 @@ def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Call
 
 
 def _bundles(config: NodeConfig) -> DeviceBundles:
+    """A device that has keys towards its controller checks signatures, even if it listens without keys."""
     folder, bundle, keys = (Path(path) if path else None for path in (config.policy_dir, config.bundle, config.keys))
+    if keys is None and split_address(config.controller)[1]:
+        keys = keys_dir()
     return DeviceBundles(config.controller, folder, bundle, keys)
 
 

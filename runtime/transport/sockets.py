@@ -31,7 +31,7 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import MAX_FRAMES
 from drlctl.runtime.transport.guard import ConnectionGuard
-from drlctl.runtime.transport.tcp import UNACKNOWLEDGED_S, ConnectionProgress, abort, limit_unacknowledged, needs_ipv6, traffic
+from drlctl.runtime.transport.tcp import ConnectionProgress, abort, has_only_ipv6, limit_unacknowledged, needs_ipv6, traffic
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,8 @@ RECONNECT_MS = 20
 RECONNECT_MAX_MS = 250
 CONNECT_TIMEOUT_MS = 5000
 """Time after which another attempt to connect starts. The system repeats the first packet after 1 s, and then ever more rarely."""
+NETWORK_CHECK_S = 2.0
+"""Time between two looks at this host's routes, while a watched socket has no connection."""
 UNACKNOWLEDGED_MS = 30_000
 """Time after which a connection ends if the other host's system acknowledges nothing. A watched one gets a shorter time (tcp.py)."""
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
@@ -262,7 +264,9 @@ class Dealer:
         self._key = curve_key(key) if keyring is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
-        self._socket.setsockopt(zmq.IPV6, place.startswith("tcp://") and needs_ipv6(host_of(place)))
+        is_ipv6 = place.startswith("tcp://") and needs_ipv6(host_of(place))
+        self._socket.setsockopt(zmq.IPV6, is_ipv6)
+        self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
         if keyring is not None:
             use_keys(self._socket, keyring.own, self._key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED) if is_watched else None
@@ -311,17 +315,30 @@ class Dealer:
         It fits the connection's time limits to its round trips. If a message has had no answer for `silence_s`, a new connection
         replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
-        if self.monitor is None or self.monitor.fd < 0:
+        if self.monitor is None:
             return False
-        now = traffic(self.monitor.fd)
-        is_moving = self._progress.look(now, at_s)
-        limit_s = UNACKNOWLEDGED_S + now.allowance_s
+        if self.monitor.fd < 0:
+            self._check_ip_version(at_s)
+            return False
+        is_moving = self._progress.look(traffic(self.monitor.fd), at_s)
+        limit_s = self._progress.unacknowledged_s(at_s)
         if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
             limit_unacknowledged(self.monitor.fd, limit_s)
             self._unacknowledged_s = limit_s
         if self._progress.is_silent(silence_s, at_s) and not self.monitor.wait(0.0):  # else the descriptor may be another's by now
             abort(self.monitor.fd)
         return is_moving
+
+    def _check_ip_version(self, at_s: float) -> None:
+        """Change to IPv6 if the network has come up with nothing else. That also reaches a host that has only an IPv4 address."""
+        if at_s >= self._check_at_s:
+            self._check_at_s = at_s + NETWORK_CHECK_S
+            if has_only_ipv6():
+                self._check_at_s = math.inf
+                place = split_address(self.address)[0]
+                self._socket.disconnect(place)
+                self._socket.setsockopt(zmq.IPV6, 1)
+                self._socket.connect(place)
 
     def close(self) -> None:
         """Close the socket. Safe to call twice."""

@@ -20,6 +20,12 @@ UNACKNOWLEDGED_S = 1.4
 """Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
 
 A new connection is then faster than the old one, whose pauses between repetitions double, and it also works from a new address."""
+RADIO_START_S = 3.0
+"""Further time for the first answer after a pause, because a radio must start. That takes 0.3 s with LTE, and longer with 3G.
+
+Source: Huang et al., MobiSys 2012."""
+PAUSE_S = 4.0
+"""Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
 """Round trips by which time limits are longer. A lost packet takes three: to notice the loss, to repeat it, and for a second loss."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQ4xII52xQQ8xI")
@@ -72,6 +78,7 @@ class ConnectionProgress:
         self._question_end = 0
         """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
         self._waiting_since_s = math.inf
+        self._heard_at_s = -math.inf
 
     def sent(self, num_bytes: int) -> None:
         """A message was given to libzmq."""
@@ -101,11 +108,16 @@ class ConnectionProgress:
             self._question_end = max(now.written_bytes, before.written_bytes + self._new_bytes)
         self._traffic = now
         self._new_bytes = 0
+        self._heard_at_s = at_s if self._has_message else self._heard_at_s
         self._has_message = False
         is_moving = has_part or is_taken or has_gap
         if self._has_question:
             self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
         return is_moving
+
+    def unacknowledged_s(self, at_s: float) -> float:
+        """How long the other host's system may now take to acknowledge data."""
+        return UNACKNOWLEDGED_S + self._traffic.allowance_s + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
         """Whether a question has had neither answer nor progress for `limit_s` and some round trips."""
@@ -155,12 +167,12 @@ def needs_ipv6(host: str) -> bool:
     """
     with contextlib.suppress(ValueError):  # it is a name
         return ipaddress.ip_address(host).version == 6
-    for by_ipv4, by_ipv6 in ((host, host), _EXAMPLE_HOSTS):
-        if _has_route(by_ipv4, socket.AF_INET):
-            return False
-        if _has_route(by_ipv6, socket.AF_INET6):
-            return True
-    return False
+    return not _has_route(host, socket.AF_INET) and (_has_route(host, socket.AF_INET6) or has_only_ipv6())
+
+
+def has_only_ipv6() -> bool:
+    """Whether this host has a default route for IPv6, and none for IPv4. It asks no name server."""
+    return not _has_route(_EXAMPLE_HOSTS[0], socket.AF_INET) and _has_route(_EXAMPLE_HOSTS[1], socket.AF_INET6)
 
 
 def _has_route(host: str, family: socket.AddressFamily) -> bool:

@@ -142,6 +142,8 @@ class Daemon:
         self._catalogue = decisions_digest(loaded.cost_model.decisions)
         self._rollout = self._supervisor.rollout()
         """As the devices were last told."""
+        self._sent_bundles: set[tuple[bytes, str]] = set()
+        """Peer and digest, since the last check."""
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
@@ -231,6 +233,7 @@ class Daemon:
 
     def _check(self) -> None:
         self._checked_at_s = self._ticked_at_s
+        self._sent_bundles.clear()
         self._supervisor.tick(self._ticked_at_s)
         if self._config.learning is not None and not self._supervisor.is_testing:
             self._loader.submit("learner")
@@ -271,8 +274,7 @@ class Daemon:
             self._send(router, peer, self._supervisor.rollout(peer))
             self._roll_out(router)
         elif isinstance(message, BundleQuery) and not payload.specs:
-            if (files := self._supervisor.files(message.digest)) is not None:  # else the device has an old rollout, and gets the next
-                self._send(router, peer, BundleFound(digest=message.digest), [np.frombuffer(data, np.uint8) for data in files])
+            self._send_bundle(router, peer, message.digest)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
@@ -287,6 +289,13 @@ class Daemon:
             if self._ticked_at_s - self._logged_at_s > LOG_EVERY_S:
                 self._logged_at_s = self._ticked_at_s
                 log.exception("a report of %r caused an error in the controller; please report it", report.name)
+
+    def _send_bundle(self, router: Router, peer: bytes, digest: str) -> None:
+        """Send a bundle of the rollout, but at most once a second to a peer.  A device with an old rollout gets the next one anyway."""
+        files = self._supervisor.files(digest)
+        if files is not None and (peer, digest) not in self._sent_bundles:
+            self._sent_bundles.add((peer, digest))
+            self._send(router, peer, BundleFound(digest=digest), [np.frombuffer(data, np.uint8) for data in files])
 
     def _roll_out(self, router: Router) -> None:
         """Tell all devices at once if the policies or the turn have changed."""

@@ -228,7 +228,7 @@ class DeviceMachine:
         task.decision = decision = chosen.decision
         task.ready_at_s = request.decided_at_s = at_s
         request.decided_by = chosen.decided_by
-        self.observer.decided(request, decision)
+        self.observer.decided(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
         if recalled := pipeline.recall(task, decision, 0, at_s):
             return [*tau, *recalled]

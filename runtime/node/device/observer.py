@@ -105,8 +105,7 @@ class Observer:
         up = node.peers.above.connection
         avoided = node.peers.above.breakers.avoided(at_s)
         if avoided or up.is_unconfirmed:
-            alone_s = node.scheduler.expected_s(device_only(node.models.find(task.model)))
-            spare_s = task.expires_at_s - at_s - alone_s - node.scheduler.expected_wait_s(task.tenant, at_s)
+            spare_s = self._spare_s(task, at_s)
             if spare_s < 0:
                 avoided = []
             elif up.is_unconfirmed and spare_s < SAFETY * up.patience_s:
@@ -114,15 +113,24 @@ class Observer:
         other = up.other_version(task.model, node.models.versions[task.model], with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
 
+    def _spare_s(self, task: Task, at_s: float) -> float:
+        """The time that would be left if the device computed the whole network now."""
+        scheduler = self._node.scheduler
+        alone_s = scheduler.expected_s(device_only(self._node.models.find(task.model))) + scheduler.expected_wait_s(task.tenant, at_s)
+        return task.expires_at_s - at_s - alone_s
+
     # ------------------------------------------------------------ after the decision
 
-    def decided(self, request: DeviceRequest, decision: Decision) -> None:
-        """Note the load that a decision causes, for later observations."""
+    def decided(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
+        """Note the load that a decision causes, for later observations, and how long it can wait for an edge after a pause."""
         p, q = decision.cuts
         end = self._node.models.of(decision).end(decision)
         request.computes_on = (p > 0, q > p, end > q)
         request.uplink_bytes = self.sizes.expected_bytes(decision, p, request.file_bytes) if p < end else 0
         request.wan_bytes = self.sizes.expected_bytes(decision, q, request.file_bytes) if q < end else 0
+        up = self._node.peers.up
+        if up is not None and up.is_unconfirmed and p < end:
+            up.confirm_within(self._spare_s(request.task, at_s) / SAFETY, at_s)
 
     def late_above(self, request: DeviceRequest, decision: Decision, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long on edge or cloud, behind this device's own requests.

@@ -16,8 +16,8 @@ from drlctl.runtime.protocol.events import Instruction, LoadPolicy, Note, Policy
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import Payload
 
-RETRY_S = 10.0
-"""Time after which a missing bundle is asked for again, and a refused one is verified again, because its key may be allowed by then."""
+RETRY_S, LONGEST_RETRY_S = 10.0, 300.0
+"""A missing or refused bundle is asked for again after a pause that doubles between these. It may be signed or trusted by then."""
 
 
 @dataclass(slots=True)
@@ -26,8 +26,10 @@ class _Wanted:
 
     policy: DevicePolicy | None = None
     files: tuple[bytes, ...] | None = None
+    """Set from their arrival until they are verified or refused."""
     error: str = ""
-    due_at_s: float = 0.0
+    ask_at_s: float = 0.0
+    pause_s: float = RETRY_S
 
 
 class Assigned(NamedTuple):
@@ -94,7 +96,6 @@ class Policies:
         for ref, wanted in self._wanted.items():
             if ref.digest == found.digest and wanted.policy is None and wanted.files is None:
                 wanted.files = tuple(map(bytes, payload.frames))
-                wanted.due_at_s = at_s
         return self._go_on(at_s)
 
     def on_loaded(self, event: PolicyLoaded) -> list[Instruction]:
@@ -105,6 +106,7 @@ class Policies:
             error = event.error[:MAX_ERROR_CHARS]
             if error and error != wanted.error:
                 out.append(Note(text="a bundle is refused", details={"digest": event.ref.digest[:12], "reason": error}, level="warning"))
+            wanted.files = None
             wanted.policy = event.policy
             wanted.error = error
         return out + self._go_on(event.at_s)
@@ -118,14 +120,13 @@ class Policies:
     def _go_on(self, at_s: float) -> list[Instruction]:
         out = self._swap()
         for ref, wanted in self._wanted.items():
-            if wanted.policy is not None or at_s < wanted.due_at_s or (wanted.files is not None and self._is_busy):
-                continue
-            wanted.due_at_s = at_s + RETRY_S
-            if wanted.files is None:
-                out.append(Send(target="controller", peer=self._controller, message=BundleQuery(digest=ref.digest)))
-            else:
+            if wanted.files is not None and not self._is_busy:
                 self._is_busy = True
                 out.append(LoadPolicy(ref=ref, files=wanted.files))
+            elif wanted.files is None and wanted.policy is None and at_s >= wanted.ask_at_s:
+                wanted.ask_at_s = at_s + wanted.pause_s
+                wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
+                out.append(Send(target="controller", peer=self._controller, message=BundleQuery(digest=ref.digest)))
         if self._saved is not self.present and not self._is_busy:
             self._is_busy = True
             self._saved = self.present

@@ -15,6 +15,7 @@ from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
 from drlctl.runtime.transport.links import PROBE_BYTES, EmulatedLink, LinkEstimator, Transfer
+from drlctl.runtime.transport.tcp import RADIO_START_S
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_AFTER_S = 5.0
@@ -27,10 +28,6 @@ TRANSFER_TIMEOUT_S = 1.0
 """Shortest time after which an overdue acknowledgement counts as lost. The estimate of the link's rate may be wrong."""
 LONGEST_ROUND_TRIP_S = 30.0
 """A ping without an answer after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
-RADIO_START_S = 3.0
-"""Further time for the answer to an idle device's ping, because its radio must start first. That takes 0.3 s with LTE, and longer with 3G.
-
-Source: Huang et al., MobiSys 2012."""
 
 
 def next_multiple(period_s: float, at_s: float) -> float:
@@ -99,7 +96,7 @@ class Connection:
         self._lag = Lag()
         self.is_resting = False
         self.is_unconfirmed = False
-        """Whether nothing has arrived since the end of a rest."""
+        """Whether no message has arrived since the end of a rest."""
 
     def leading_to(self, name: bytes) -> Connection:
         """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
@@ -233,7 +230,12 @@ class Connection:
             self.is_unconfirmed = True
             self._heard_at_s = self._pong_at_s = at_s
             self._acknowledged = None
-            self._lost_at_s = at_s + self.patience_s
+            self._lost_at_s = at_s + self.patience_s + RADIO_START_S
+
+    def confirm_within(self, limit_s: float, at_s: float) -> None:
+        """A request cannot wait longer for an unconfirmed node. That is lost then, but not before `patience_s`."""
+        if self.is_unconfirmed:
+            self._lost_at_s = min(self._lost_at_s, at_s + max(limit_s, self.patience_s))
 
     @property
     def patience_s(self) -> float:
@@ -263,12 +265,15 @@ class Connection:
     # ------------------------------------------------------------ receiving
 
     def heard(self, at_s: float) -> None:
-        """A message from the node arrived, or a part of one, so it is reachable."""
+        """A message from the node arrived, so it is reachable."""
         if self._heard_at_s is None:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
             if self._pong_at_s > 0:  # after a silence, whose pings are answered late
                 self._pinged.clear()
         self.is_unconfirmed = False
+        self._not_silent(at_s)
+
+    def _not_silent(self, at_s: float) -> None:
         self._heard_at_s = at_s
         self._lost_at_s = math.inf if self.is_resting else at_s + self._timeout_s + 4 * self.estimator.deviation_s
 
@@ -281,7 +286,7 @@ class Connection:
             case "closed":
                 self.lost("its connection closed")
             case "moving" if self._heard_at_s is not None and not self.is_resting:
-                self.heard(event.at_s)
+                self._not_silent(event.at_s)
 
     def lost(self, reason: str) -> None:
         """The node is unreachable until something arrives from it."""

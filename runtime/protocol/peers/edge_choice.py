@@ -99,6 +99,7 @@ class EdgeChoice:
     def _on_offer(self, edge: Peer, offer: Offer, at_s: float) -> None:
         successor = edge.successor
         edge.offer = offer
+        edge.offered_at_s = at_s
         edge.answers = True
         edge.is_leaving = offer.stopping
         if offer.stopping and edge is self._current:
@@ -164,6 +165,7 @@ class EdgeChoice:
         if edge.offer is None:
             return out
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
+        edge.connection.is_unconfirmed = at_s - edge.offered_at_s > (MAX_UNANSWERED + 1) * ASK_S  # the offer is from an idle time
         note = Note(text="the device uses an edge", details={"name": edge.offer.name, "edge": edge.name.decode()})
         return [*out, note, *self._ask(edge, at_s)]
 

@@ -41,6 +41,7 @@ class Peer:
     """Whether there is a connection. With keys, both sides have then proved theirs."""
     offer: Offer | None = None
     """The latest one."""
+    offered_at_s: float = 0.0
     answers: bool = False
     is_leaving: bool = False
     num_unanswered: int = 0

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import Bundle, pack_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
+from drlctl.runtime.keys.keyring import Keyring, allow, keys_dir, make_keys, revoke
 from drlctl.runtime.messages import PolicyRef
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.serving.device_policy import BundleOnDevice, DeviceBundles
+from drlctl.serving.node import _bundles
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -82,3 +84,8 @@ def test_a_device_starts_with_the_last_policy_of_its_controller_or_else_with_its
     assert first().digest == own
     bundles.save(None)
     assert not bundles.folder.exists()
+
+
+def test_a_device_on_loopback_checks_signatures_if_it_has_keys_towards_its_controller() -> None:
+    keys = [_bundles(NodeConfig(name="d", tier="device", controller=address)).keys for address in (CONTROLLER, "tcp://127.0.0.1:7003")]
+    assert keys == [keys_dir(), None]

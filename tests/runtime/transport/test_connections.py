@@ -153,15 +153,32 @@ def test_a_watched_connection_without_answers_is_replaced(context: Context) -> N
         assert delivered(dealer, router, [b"after"])[1] == [b"after"]
 
 
-@pytest.mark.parametrize(("listen", "host"), [("[::1]", "[::1]"), ("127.0.0.1", "localhost")])
-def test_both_versions_of_ip_work(context: Context, listen: str, host: str) -> None:
+def skip_without_ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("needs IPv6 on the loopback interface")
+
+
+@pytest.mark.parametrize(("listen", "host"), [("[::1]", "[::1]"), ("127.0.0.1", "localhost")])
+def test_both_versions_of_ip_work(context: Context, listen: str, host: str) -> None:
+    skip_without_ipv6()
     with contextlib.closing(context.router(f"tcp://{listen}:*")) as router:
         assert router.address.startswith(f"tcp://{listen}:")
         with contextlib.closing(context.dealer(router.address.replace(listen, host))) as dealer:
+            assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
+
+
+def test_a_socket_changes_to_ipv6_when_the_network_comes_up_with_it(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At first, nothing tells it that the host needs IPv6."""
+    skip_without_ipv6()
+    with contextlib.closing(context.router("tcp://[::1]:*")) as router:
+        monkeypatch.setattr(sockets, "needs_ipv6", lambda _: False)
+        monkeypatch.setattr(sockets, "is_local", lambda _: False)
+        monkeypatch.setattr(sockets, "has_only_ipv6", lambda: True)
+        with contextlib.closing(Dealer(context._context, router.address, is_watched=True)) as dealer:
+            assert not dealer.monitor.wait(0.1)
+            dealer.look(10.0, 0.0)
             assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 

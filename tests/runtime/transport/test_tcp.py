@@ -27,6 +27,8 @@ def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not() -> Non
     assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), "1 + 10 + 4 round trips"
     progress.received()
     assert not progress.is_silent(10.0, 1000.0)
+    progress.look(counts(600_000, 600_000), 20.0)
+    assert [progress.unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx([3.4, 6.4]), "after a pause, the radio must start"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the counts")

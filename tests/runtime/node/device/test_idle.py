@@ -8,6 +8,7 @@ import pytest
 
 from drlctl.runtime.messages import DeviceReport, Message, NodeTelemetry, Observation, Ping, Pong
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.protocol.events import ConnectionChanged
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tick
 
 NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
@@ -65,13 +66,21 @@ def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(
     assert len(run(idle, 100.0, 101.0)) >= 10
 
 
-def test_after_a_pause_a_dead_edge_is_noticed_in_time_to_compute(idle: DeviceMachine) -> None:
-    idle.handle(submit(1, 100.0, deadline_s=5.0))
-    run(idle, 100.0, 101.1, edge_answers=False)
+@pytest.mark.parametrize(("deadline_s", "waits_s"), [(1.8, 1.2), (3.0, 2.0), (100.0, 4.0)])
+def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_is_noticed_in_time(
+    idle: DeviceMachine, deadline_s: float, waits_s: float
+) -> None:
+    """It waits for two thirds of the spare time, and at most 3 s longer than usual."""
+    idle.handle(submit(1, 100.0, deadline_s=deadline_s))
+    run(idle, 100.0, 100.0 + waits_s - 0.1, edge_answers=False)
+    assert idle.node.counters["decided_again"] == 0
+    run(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1, edge_answers=False)
     assert idle.node.counters["decided_again"] == 1
 
 
 def test_without_that_time_the_first_request_stays_on_the_device(idle: DeviceMachine) -> None:
     assert runs(idle.handle(submit(1, 100.0, deadline_s=1.0)))
+    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))
+    assert not sent(idle.handle(submit(3, 100.0, deadline_s=1.0)), "up"), "only the edge's system has answered"
     run(idle, 100.0, 100.05)
     assert sent(idle.handle(submit(2, 100.05, deadline_s=1.0)), "up"), "the edge has answered"

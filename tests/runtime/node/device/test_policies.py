@@ -25,7 +25,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.device.policies import RETRY_S, Policies
+from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.protocol.events import Instruction, LoadPolicy, PolicyLoaded, PolicySaved, Received, SavePolicy
 from drlctl.runtime.protocol.policy import OwnDecision
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, pack
@@ -116,7 +116,7 @@ def test_the_old_policy_decides_until_the_new_one_is_ready_which_is_then_saved()
     assert [type(message) for message in sent(device.handle(submit(3, 1.0)), "controller")] == [Observation]
 
 
-def test_a_refused_bundle_changes_nothing_and_is_verified_again_without_a_download() -> None:
+def test_a_refused_bundle_changes_nothing_and_is_fetched_again_ever_more_rarely() -> None:
     old, new = FixedPolicy("a"), FixedPolicy("b")
     device = make_device(controller=True, policy=old)
     tell(device, Rollout(present=new.ref))
@@ -125,10 +125,11 @@ def test_a_refused_bundle_changes_nothing_and_is_verified_again_without_a_downlo
     (report,) = sent(device.handle(tick(1.0)), "controller")
     assert report.policy.digest == old.ref.digest
     assert report.policy.trouble.startswith("does not use its controller's bundle: not trusted")
-    assert tell(device, Rollout(present=new.ref), 2.0) == []
-    assert [type(one) for one in tell(device, Rollout(present=new.ref), 1.0 + RETRY_S)] == [LoadPolicy]
-    device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=12.0))
-    assert device.status(0, 12.0).policy.trouble == ""
+    asked_at_s = [at_s for at_s in range(2, 1000) if tell(device, Rollout(present=new.ref), at_s)]
+    assert asked_at_s == [11, 31, 71, 151, 311, 611, 911]
+    assert of_kind(LoadPolicy, tell(device, BundleFound(digest=new.ref.digest), 1000.0))
+    device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=1000.0))
+    assert device.status(0, 1000.0).policy.trouble == ""
 
 
 def test_only_the_own_controller_gives_policies() -> None:
