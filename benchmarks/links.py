@@ -268,11 +268,11 @@ class Experiments:
         print(f"the network is back: the edge is reached {self._until_tiers(3)}")
 
     def flood(self) -> None:
-        """Another peer of the edge asks without a pause."""
+        """Another peer of the edge asks without a pause.  It has the lowest priority, because in the field it has its own processor."""
         largest = max(stored_files(self._manifest), key=lambda file: file.num_bytes)
         for kind in ("chunks", "status", "pings"):
             arguments = (self._site.keys("device"), self._site.address("edge"), largest.sha256, kind)
-            flooder = self._network.spawn("edge", sys.executable, "-c", FLOOD, *arguments)
+            flooder = self._network.spawn("edge", "nice", "-n", 19, sys.executable, "-c", FLOOD, *arguments)
             outcomes = self._requests(12, decision=self._to_edge)
             print(f"a flood of {kind}: {_ended(outcomes)}; {self._fetch_one(largest.sha256)}")
             assert flooder.poll() is None

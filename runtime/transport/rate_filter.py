@@ -16,6 +16,8 @@ OUTLIER_DEVIATIONS = 4.0
 RETRANSMISSION_S = 0.25
 """Longest delay by one lost packet, beside two round trips. Linux repeats a packet after at least 0.2 s."""
 PING_SMOOTHING = 1 / 16
+DRAINED_S = 0.02
+"""If twice a round trip is this much below the mean, a buffer has drained, and the mean begins again."""
 SHORTEST_S = 1e-5
 """Shorter times are clock noise."""
 
@@ -43,6 +45,9 @@ class RateFilter:
 
     def on_ping(self, round_trip_s: float) -> None:
         """A ping was answered that had the link to itself. An outlier counts as a smaller one, because it may have lost a packet."""
+        if 2 * round_trip_s + DRAINED_S < self.round_trip_s:
+            self._num_pings = 0
+            self._deviation_s = 0.0
         self._num_pings += 1
         weight = max(1 / self._num_pings, PING_SMOOTHING)
         error_s = round_trip_s - self.round_trip_s

@@ -228,3 +228,12 @@ def test_jitter_is_averaged_away(sending_s: float) -> None:
 )
 def test_a_sudden_change_counts_unless_one_lost_packet_explains_it(then_s: list[float], expected_s: list[float]) -> None:
     assert estimates([0.02] * 20 + then_s, jitter_s=0.0)[20:] == pytest.approx(expected_s)
+
+
+def test_round_trips_behind_a_full_buffer_are_forgotten_when_it_has_drained() -> None:
+    estimator = LinkEstimator()
+    for round_trip_s in [2.0] * 100 + [0.03] * 2:
+        estimator.on_pong(round_trip_s)
+    estimator.on_sent(1, 15_000, 0.0, None)
+    estimator.on_ack(1, 0.15)
+    assert estimator.rate_bytes_per_s == pytest.approx(125_000)
