@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.heuristics.one_tier import one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
@@ -18,8 +17,7 @@ from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
-from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 Chooser = Callable[[Features], NDArray[Any]]
@@ -117,17 +115,11 @@ def _fixed_tau_costs(held_out: HeldOut) -> dict[int, float]:
 def reference_costs(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
-    The policies are greedy, the queue price, and device-only, edge-only and cloud-only if they are candidates.  With a training job, all of
-    them keep its initial tau, and the queue price is also evaluated with every fixed tau.
+    The policies are greedy and the queue price.  With a training job, both keep its initial tau, and the queue price is also evaluated with
+    every fixed tau.  Rules such as cloud-only are left to evaluations, because the catalogue may lack their best picture format.
     """
     model = held_out.cost_model
     rule = QueuePrice(model)
     costs = {"greedy": held_out.costs_of(Greedy(model)), "queue-price": held_out.costs_of(rule)}
-    for tier in TIERS:
-        try:
-            policy = one_tier(model, tier)
-        except InvalidDecision:  # the full network on this tier is no candidate
-            continue
-        costs[policy.name] = held_out.costs_of(policy)
     means = {name: float(each.mean()) for name, each in costs.items()}
     return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _fixed_tau_costs(held_out).items()}).items()))

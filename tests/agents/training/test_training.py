@@ -136,7 +136,7 @@ def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
-    assert scores.keys() == {"cloud-only", "device-only", "edge-only", "greedy", "learned", "queue-price"}
+    assert scores.keys() == {"greedy", "learned", "queue-price"}
     assert np.isfinite(list(scores.values())).all()
 
 
