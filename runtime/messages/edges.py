@@ -26,12 +26,15 @@ class OfferQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     request_id: int
     used_by: Name | None = None
     """Name of the device that asks, if it sends its requests to this edge or still waits for answers."""
+    is_idle: bool = False
+    """Whether its next question may take IDLE_PERIOD_S."""
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Answer to OfferQuery."""
+    """Answer to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
 
     request_id: int
+    """0 if nobody has asked."""
     name: Name
     instance: Name
     """Identifies the edge's process, which may have several addresses."""

@@ -13,6 +13,7 @@ import msgspec
 from drlctl.runtime.artifacts.segments import Segment, all_segments
 from drlctl.runtime.inference.cache.pages import write_page
 from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
     MAX_NAME_CHARS,
     CachePage,
     CacheQuery,
@@ -30,7 +31,7 @@ from drlctl.runtime.protocol.peers.edge_choice import ASK_S, MAX_UNANSWERED
 from drlctl.runtime.transport.codecs.payload import pack
 
 USED_S = (MAX_UNANSWERED + 1) * ASK_S
-"""A device that has asked nothing for this long does not use the edge any more."""
+"""A device that has asked nothing for this long does not use the edge any more. An idle one has IDLE_PERIOD_S more."""
 MAX_NAMED = 20
 """Most devices that Redirected names."""
 
@@ -42,7 +43,7 @@ class Service:
         self._node = node
         self._trusts = trusts
         self._devices: dict[bytes, tuple[str, float]] = {}
-        """Peer -> name of a device that uses this edge, and when it said so last; the oldest first."""
+        """Peer -> name of a device that uses this edge, and until when that holds without another question; the oldest first."""
         self._copy: TakenOver | None = None
         """How far the latest TakeOver is."""
         self._loads: list[Segment] = []
@@ -54,7 +55,7 @@ class Service:
             case OfferQuery():
                 self.release(peer, at_s)
                 if query.used_by is not None:
-                    self._devices[peer] = query.used_by, at_s
+                    self._devices[peer] = query.used_by, at_s + USED_S + (IDLE_PERIOD_S if query.is_idle else 0.0)
                 return [Send(target="down", peer=peer, message=self._offer(query.request_id, at_s))]
             case CacheQuery():
                 answers = self._node.cache.since(query.after, at_s)
@@ -62,18 +63,24 @@ class Service:
                 page = CachePage(request_id=query.request_id, last=last or query.after, has_more=next(answers, None) is not None)
                 return [Send(target="down", peer=peer, message=page, payload=pack([data]))]
             case Redirect():
-                notes = [Note(text="the service has moved", details={"to": query.target})] if query.target != self.moved_to else []
-                self.moved_to = query.target
-                names = [name for name, said_at_s in self._devices.values() if at_s - said_at_s < USED_S]
-                left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names[:MAX_NAMED]))
-                return [*notes, Send(target="down", peer=peer, message=left)]
+                return self._redirect(peer, query, at_s)
             case TakeOver():
                 return self._take_over(peer, query)
+
+    def _redirect(self, peer: bytes, query: Redirect, at_s: float) -> list[Instruction]:
+        names = {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
+        out: list[Instruction] = []
+        if query.target != self.moved_to:
+            self.moved_to = query.target
+            out.append(Note(text="the service has moved", details={"to": query.target}))
+            out += [Send(target="down", peer=device, message=self._offer(0, at_s)) for device in names]
+        left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names.values())[:MAX_NAMED])
+        return [*out, Send(target="down", peer=peer, message=left)]
 
     def release(self, peer: bytes, at_s: float) -> None:
         """The device does not use this edge. Silent devices are forgotten too."""
         self._devices.pop(peer, None)
-        while self._devices and at_s - next(iter(self._devices.values()))[1] >= USED_S:
+        while self._devices and at_s >= next(iter(self._devices.values()))[1]:
             del self._devices[next(iter(self._devices))]
 
     def _offer(self, request_id: int, at_s: float) -> Offer:

@@ -27,7 +27,7 @@ Source: Huang et al., MobiSys 2012."""
 PAUSE_S = 4.0
 """Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
-"""Round trips by which time limits are longer. A lost packet takes three: to notice the loss, to repeat it, and for a second loss."""
+"""Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it, twice."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQ4xII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 _EXAMPLE_HOSTS = ("192.0.2.1", "2001:db8::1")

@@ -85,7 +85,7 @@ class EdgeChoice:
         edge.num_unanswered = 0
         match event:
             case Received(message=Offer() as offer):
-                self._on_offer(edge, offer, event.at_s)
+                return self._on_offer(edge, offer, event.at_s)
             case Received(message=Leaving()):
                 for same in self._aliases(edge):
                     same.is_leaving = True
@@ -96,7 +96,7 @@ class EdgeChoice:
                 edge.is_open = edge.answers = False
         return []
 
-    def _on_offer(self, edge: Peer, offer: Offer, at_s: float) -> None:
+    def _on_offer(self, edge: Peer, offer: Offer, at_s: float) -> list[Instruction]:
         successor = edge.successor
         edge.offer = offer
         edge.offered_at_s = at_s
@@ -104,13 +104,14 @@ class EdgeChoice:
         edge.is_leaving = offer.stopping
         if offer.stopping and edge is self._current:
             edge.connection.on_leaving()
-        edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
-        if edge.successor != successor:
-            self._update_at_s = at_s
+        if offer.request_id:
+            edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
+        return self._update(at_s) if edge.successor != successor else []
 
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
         """Ask for an offer. The id is the time in microseconds, so the answer tells the round-trip time."""
-        query = OfferQuery(request_id=int(at_s * 1e6), used_by=self._name if edge in self._peers.active else None)
+        used_by = self._name if edge in self._peers.active else None
+        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.is_resting)
         return [Send(target="up", peer=edge.name, message=query)] if edge.is_open else []
 
     def _update(self, at_s: float) -> list[Instruction]:

@@ -135,7 +135,9 @@ class Peers:
 
     def use(self, peer: Peer) -> None:
         """Make this peer the node above. Estimates and failures from an earlier use are forgotten."""
+        is_resting = self.up is not None and self.up.is_resting
         peer.connection = self.up = peer.connection.leading_to(peer.name)
+        peer.connection.is_resting = is_resting
         peer.breakers = Breakers()
         self.above = peer
         if peer not in self.active:

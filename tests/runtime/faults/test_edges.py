@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
 
 import msgspec
@@ -15,7 +16,7 @@ from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
 from tests.runtime.faults.seeds import seeds
 from tests.runtime.faults.test_faults import break_something
-from tests.runtime.protocol_helpers import decision
+from tests.runtime.protocol_helpers import FixedFallback, decision, received, sent
 
 A, B, ALSO_A = "tcp://a:1", "tcp://b:1", "tcp://a:2"
 AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
@@ -109,11 +110,43 @@ def test_no_request_fails_when_the_edge_goes(how: str) -> None:
         assert network.processes[EDGE].alive == (how in ("move", "cut"))
 
 
+@pytest.mark.slow
+def test_an_idle_device_counts_in_a_move_and_follows_it_at_once() -> None:
+    """It knows the new edge only from the old one, which may be stopped afterwards."""
+    network = Edges(0, (A,), (B,))
+
+    def num_staying(name: str, target: str) -> int:
+        redirect = Redirect(request_id=0, target=target)
+        edge = copy.deepcopy(network.processes[name].machine)
+        return sent(edge.handle(received(redirect, at_s=network.clock.now_s)), "down")[-1].num_devices
+
+    network.wait(40)
+    assert num_staying(EDGE, B) == 1
+    network.redirect(EDGE, B)
+    assert network.wait(5)[B] == "in use"
+    assert (num_staying(EDGE, B), num_staying(OTHER, A)) == (0, 1)
+
+
+@pytest.mark.slow
+def test_the_first_request_after_a_pause_waits_for_only_one_silent_edge() -> None:
+    """The offer of the second edge is as old as the pause.  The deadline has time to notice one loss, not two."""
+    network = Edges(0)
+    network.wait(40)
+    network.cut |= {frozenset({DEVICE, EDGE}), frozenset({DEVICE, OTHER})}
+    network.controller_s = None
+    device = network.processes[DEVICE].machine
+    device.decider.fallback = FixedFallback(lambda seen: decision((0, 3) if seen.nodes[1].reachable else (3, 3)))
+    network.submit(1, None, 1.9 * device.node.peers.up.patience_s)
+    network.wait(5)
+    assert (network.statuses(), device.node.counters["decided_again"]) == ({"ok": 1}, 1)
+
+
 def test_requests_of_a_former_edge_that_dies_are_decided_again() -> None:
     num_again = 0
     for seed in seeds(10):
         network = Edges(seed)
         network.load(is_pinned=False)
+        network.wait(0.5)
         network.redirect(EDGE, B)
         while network.wait(0.01)[B] != "in use":
             continue
