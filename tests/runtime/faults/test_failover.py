@@ -22,7 +22,8 @@ def failures_with_a_kill(seed: int, victim: str, deadline_s: float) -> list[tupl
         clock.at(start_s + rng.uniform(0, LASTS_S), network.submit, request_id, None, deadline_s)
     killed_s = start_s + rng.uniform(0.3, LASTS_S - 1.0)
     clock.at(killed_s, network.kill, victim)
-    clock.at(killed_s + rng.uniform(0.1, 1.0), network.start, victim)
+    # This network has no connections that could close, so only a silence tells that the node has lost its requests.
+    clock.at(killed_s + TIMEOUT_S + rng.uniform(0.15, 0.6), network.start, victim)
     clock.run(start_s + LASTS_S + deadline_s + 0.5)
     ends = {request_id: network.outcomes[request_id][0] for request_id in range(num)}
     failed = {request_id: end_s for request_id, (end_s, outcome) in ends.items() if outcome.status != "ok"}
