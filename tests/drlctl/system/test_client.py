@@ -85,7 +85,7 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
         with Client(state=state) as client:
             answer = client.infer({"input_ids": ids[1], "attention_mask": mask[1]})
             unmasked = client.infer({"input_ids": ids[1], "attention_mask": np.ones(6, np.int64)})
-    assert (answer.answer, answer.outcome.status, answer.outcome.decided_by) == ("science", "ok", "controller")
+    assert (answer.answer, answer.outcome.status, answer.outcome.decided_by) == ("science", "ok", "policy")
     assert answer.outcome.deadline_s == 7.0
     assert answer.confidence == pytest.approx(answer.classes[0].probability)
     np.testing.assert_array_equal(answer.tensors["logits"], [[0, 2, 0]])
