@@ -1,4 +1,4 @@
-"""A policy with the checks around it, on a device and in the controller: an observation gives a decision and its reason.
+"""The choice between a policy and the queue price for each request. Devices and the controller both use it.
 
     observation of the bundle's model, fresh, finite scores    the learned policy decides      policy
     ... of another model that has a cost model                 the queue price decides         unknown_model
@@ -62,7 +62,7 @@ class LoadedPolicy(NamedTuple):
         return self.bundle.manifest.digest if self.bundle is not None else ""
 
     def ref(self, max_drift: float) -> PolicyRef | None:
-        """The name under which devices get it; None if it has no files."""
+        """Its digest and limits, as a Rollout names them; None for a policy without a saved bundle."""
         if self.bundle is None or self.bundle.files is None:
             return None
         return PolicyRef(digest=self.digest, max_drift=min(max_drift, LARGEST), max_age_s=min(self.max_age_s, LARGEST))

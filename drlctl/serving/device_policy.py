@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, read_bundle
+from drlctl.agents.learned.signature import check_signature
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidBundle
 from drlctl.runtime.files import read_json, replace_directory
@@ -63,7 +64,7 @@ class _Source(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class DeviceBundles:
-    """The sources of a device's policies: its controller, the folder that keeps that one's last policy, and a bundle of its own."""
+    """The sources of a device's policies: its controller, a folder with the controller's last policy, and a bundle of its own."""
 
     controller: str = ""
     folder: Path | None = None
@@ -112,12 +113,10 @@ class DeviceBundles:
         return key or place
 
     def _verified(self, files: BundleFiles, path: Path, models: Sequence[Manifest]) -> Bundle:
-        if self.keys is None:
-            bundle = open_bundle(files, path)
-        else:
-            ring = Keyring(self.keys)
-            scenario = open_bundle(files, path, ring.signers() | ring.learners()).manifest.provenance.scenario
-            bundle = open_bundle(files, path, ring.signers() | ring.learners(scenario))
+        ring = Keyring(self.keys) if self.keys is not None else None
+        bundle = open_bundle(files, path, ring.signers() | ring.learners() if ring is not None else None)
+        if ring is not None:  # a learner is trusted for one scenario, which only the opened bundle tells
+            check_signature(files.manifest, files.signature, path, ring.signers() | ring.learners(bundle.manifest.provenance.scenario))
         name = bundle.manifest.cost_model.model
         manifest = next((manifest for manifest in models if manifest.model == name), None)
         if manifest is None:

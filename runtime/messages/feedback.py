@@ -59,7 +59,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     """The first one, if the request was decided again."""
     reason: Reason
     digest: Digest = ""
-    """The device's bundle that had the request; empty if a controller was asked."""
+    """The bundle with which the device decided; empty if a controller was asked."""
     turn: Count | None = None
     """The number of the turn, if the request belongs to a trial."""
     age_s: Amount = 0.0

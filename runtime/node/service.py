@@ -27,11 +27,9 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
-from drlctl.runtime.protocol.peers.edge_choice import ASK_S, MAX_UNANSWERED
+from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
 from drlctl.runtime.transport.codecs.payload import pack
 
-USED_S = (MAX_UNANSWERED + 1) * ASK_S
-"""A device that has asked nothing for this long does not use the edge any more. An idle one has IDLE_PERIOD_S more."""
 MAX_NAMED = 20
 """Most devices that Redirected names."""
 
@@ -55,7 +53,7 @@ class Service:
             case OfferQuery():
                 self.release(peer, at_s)
                 if query.used_by is not None:
-                    self._devices[peer] = query.used_by, at_s + USED_S + (IDLE_PERIOD_S if query.is_idle else 0.0)
+                    self._devices[peer] = query.used_by, at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else 0.0)
                 return [Send(target="down", peer=peer, message=self._offer(query.request_id, at_s))]
             case CacheQuery():
                 answers = self._node.cache.since(query.after, at_s)

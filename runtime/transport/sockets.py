@@ -29,9 +29,10 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, has_key, keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.frames import MAX_FRAMES
+from drlctl.runtime.transport.frames import MAX_FRAMES, num_bytes
 from drlctl.runtime.transport.guard import ConnectionGuard
-from drlctl.runtime.transport.tcp import ConnectionProgress, abort, has_only_ipv6, limit_unacknowledged, needs_ipv6, traffic
+from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
+from drlctl.runtime.transport.tcp import ConnectionProgress, abort, limit_unacknowledged, traffic
 
 log = logging.getLogger(__name__)
 
@@ -297,7 +298,7 @@ class Dealer:
         """Queue a message; False if the peer is not connected, its key was revoked, or its queue is full."""
         is_sent = not self._is_revoked and _send(self._socket, frames)
         if is_sent:
-            self._progress.sent(sum(map(len, frames)))
+            self._progress.sent(num_bytes(frames))
         return is_sent
 
     def next_change(self) -> Change:

@@ -1,12 +1,11 @@
-"""What the kernel knows about a TCP connection of libzmq, and what follows from it: progress, silence and time limits.
+"""The kernel's statistics of TCP connections, and time limits that depend on them.
 
-Only Linux has these counts. On other systems, a connection shows no progress between two messages.
+They tell a slow transfer from a silent peer. Only Linux has them, so on other systems only whole messages show that a peer is alive.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import math
 import socket
 import struct
@@ -19,7 +18,7 @@ HEARTBEAT_BYTES = 128
 UNACKNOWLEDGED_S = 1.4
 """Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
 
-A new connection is then faster than the old one, whose pauses between repetitions double, and it also works from a new address."""
+After an outage, a new connection is faster than TCP's exponential backoff. It also works if this host has a new address."""
 RADIO_START_S = 3.0
 """Further time for the first answer after a pause, because a radio must start. That takes 0.3 s with LTE, and longer with 3G.
 
@@ -30,9 +29,6 @@ ROUND_TRIPS = 4
 """Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it, twice."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQ4xII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
-_EXAMPLE_HOSTS = ("192.0.2.1", "2001:db8::1")
-"""Addresses to which only a default route leads. Source: RFC 5737 and RFC 3849."""
-_ANY_PORT = 9
 
 
 class Traffic(NamedTuple):
@@ -93,10 +89,10 @@ class ConnectionProgress:
         self._waiting_since_s = math.inf
 
     def look(self, now: Traffic, at_s: float) -> bool:
-        """Whether the connection has moved since the last look, so that the peer is not to blame for its silence.
+        """Whether data have moved since the last call, which explains why the peer has not answered yet.
 
-        That is so while a question is still on its way there, while an answer arrives in parts, and while packets wait for a lost one.
-        Later questions do not count, because the system of a process that hangs still acknowledges them.
+        Three things count: the oldest unanswered message is still being sent, an answer arrives in parts, or TCP recovers a lost packet.
+        Later messages do not count, because the kernel acknowledges them even if the peer's process hangs.
         """
         before = self._traffic
         has_part = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
@@ -158,28 +154,3 @@ def _borrowed(fd: int) -> Iterator[socket.socket]:
         yield connection
     finally:
         connection.detach()
-
-
-def needs_ipv6(host: str) -> bool:
-    """Whether a connection to this host, given by number or name, must use IPv6. libzmq tries only one of the two protocols.
-
-    IPv4 comes first, because a node that listens on 0.0.0.0 has no other. If a name is not known yet, this host's routes decide.
-    """
-    with contextlib.suppress(ValueError):  # it is a name
-        return ipaddress.ip_address(host).version == 6
-    return not _has_route(host, socket.AF_INET) and (_has_route(host, socket.AF_INET6) or has_only_ipv6())
-
-
-def has_only_ipv6() -> bool:
-    """Whether this host has a default route for IPv6, and none for IPv4. It asks no name server."""
-    return not _has_route(_EXAMPLE_HOSTS[0], socket.AF_INET) and _has_route(_EXAMPLE_HOSTS[1], socket.AF_INET6)
-
-
-def _has_route(host: str, family: socket.AddressFamily) -> bool:
-    """Whether the host has an address of this family to which packets can be sent. None is sent."""
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, _ANY_PORT))
-    except (OSError, ValueError, TypeError):
-        return False
-    return True

@@ -21,6 +21,8 @@ ASK_S = 0.5
 """Time between two questions to each edge. At the start, also the wait for the first edge of the configuration."""
 MAX_UNANSWERED = 3
 """Questions without an answer after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
+OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
+"""An offer, or a question for one, that is older than this no longer shows that its sender is there."""
 MAX_EDGES = 32
 """Most edges that a device knows. It has a socket for each."""
 MAX_NOTED = 100
@@ -166,7 +168,7 @@ class EdgeChoice:
         if edge.offer is None:
             return out
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
-        edge.connection.is_unconfirmed = at_s - edge.offered_at_s > (MAX_UNANSWERED + 1) * ASK_S  # the offer is from an idle time
+        edge.connection.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S  # the offer is from an idle time
         note = Note(text="the device uses an edge", details={"name": edge.offer.name, "edge": edge.name.decode()})
         return [*out, note, *self._ask(edge, at_s)]
 

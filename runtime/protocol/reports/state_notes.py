@@ -13,8 +13,16 @@ FAILURES_S = 10.0
 CALM_S = 5.0
 """Time without a refusal after which an overload is over."""
 FALLBACK_REASONS = (
-    *("drift", "stale_telemetry", "non_finite", "other_difficulty", "no_decision", "bad_decisions"),
-    *("controller_down", "decision_timeouts", "undelivered_controller", "refused_decisions"),
+    "drift",
+    "stale_telemetry",
+    "non_finite",
+    "other_difficulty",
+    "no_decision",
+    "bad_decisions",
+    "controller_down",
+    "decision_timeouts",
+    "undelivered_controller",
+    "refused_decisions",
 )
 """Counters that say why the fallback decided."""
 

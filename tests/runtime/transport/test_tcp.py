@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from drlctl.runtime.transport import tcp
-from drlctl.runtime.transport.tcp import ConnectionProgress, Traffic, needs_ipv6, traffic
+from drlctl.runtime.transport import ip_version
+from drlctl.runtime.transport.ip_version import needs_ipv6
+from drlctl.runtime.transport.tcp import ConnectionProgress, Traffic, traffic
 from tests.runtime.live_helpers import wait_until
 
 
@@ -57,5 +58,5 @@ def test_the_counts_are_those_of_the_kernel() -> None:
     ],
 )
 def test_a_name_uses_ipv6_only_if_ipv4_does_not_lead_there(monkeypatch: pytest.MonkeyPatch, routes: set[object], expected: bool) -> None:
-    monkeypatch.setattr(tcp, "_has_route", lambda host, family: (host, 4 if family == socket.AF_INET else 6) in routes)
+    monkeypatch.setattr(ip_version, "_has_route", lambda host, family: (host, 4 if family == socket.AF_INET else 6) in routes)
     assert needs_ipv6("edge") == expected
