@@ -21,7 +21,7 @@ from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.artifacts.examples import SPLITS, load_exit_results
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.messages import TIERS, Tier

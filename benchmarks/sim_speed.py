@@ -23,7 +23,7 @@ import numpy as np
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.envs.simulation.vectorised.simulator import SimStep, VectorSim
+from drlctl.envs.simulation.compiled.simulator import SimStep, VectorSim
 
 NUM_EPISODES = 12
 NUM_BY_EVENTS = 4

@@ -23,8 +23,8 @@ from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.simulation.vectorised.episodes import RequestInfo, RunningEpisodes
-from drlctl.envs.simulation.vectorised.telemetry import Telemetry
+from drlctl.envs.simulation.compiled.episodes import RequestInfo, RunningEpisodes
+from drlctl.envs.simulation.compiled.telemetry import Telemetry
 from drlctl.experiments.results.stats import saving_interval
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
@@ -52,7 +52,7 @@ def main(names: list[str]) -> None:
         scenario, profile = resolve(name, None)
         scenario = with_queue_factors(scenario, profile)
         evaluated, rule = for_evaluation(scenario), QueuePrice(catalogued(scenario, profile))
-        with patch("drlctl.envs.simulation.vectorised.episode_batch.Telemetry", TruePresent), tempfile.TemporaryDirectory() as folder:
+        with patch("drlctl.envs.simulation.compiled.episode_batch.Telemetry", TruePresent), tempfile.TemporaryDirectory() as folder:
             policy = BundlePolicy(train(scenario, profile, out_dir=Path(folder)).bundle)
             knowing = simulate(evaluated, profile, {name: [policy]}, SEEDS, rule).results[name]
         usual = simulate(evaluated, profile, {name: [rule]}, SEEDS, rule).results[name]

@@ -15,7 +15,7 @@ from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, setting_tables
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
-from drlctl.runtime.messages.common import AtLeastOne, Count, NotNegative
+from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import allowed_names, check_files, check_networks
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
@@ -58,6 +58,8 @@ class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, or 200,000 in the slower event-driven simulator."""
     num_envs: AtLeastOne | None = None
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 500,000 decisions."""
+    varied_share: Fraction = 0.5
+    """Share of the training episodes with other rates, delays, losses and loads than the scenario's. With 0, any other link is drift."""
     settings: dict[str, Any] = {}
     """Settings of the learning algorithm that are not its defaults, like `learning_rate`. A wrong name prints all."""
 
@@ -195,6 +197,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         for name in UNPROFILED_KEYS:
             del topology[name]
         for link in ("uplink", "wan"):
+            del topology[link]["loss"]
             for rate in (topology[link]["rate"], topology[link]["down_rate"]):
                 if "path" in rate:
                     rate["path"] = Path(rate["path"]).name  # the digest must not depend on the folder

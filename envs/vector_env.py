@@ -17,8 +17,8 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict, action_space
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
-from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
-from drlctl.envs.simulation.vectorised.simulator import POOL_SIZE
+from drlctl.envs.simulation.compiled.quantities import EndedBatch
+from drlctl.envs.simulation.compiled.simulator import POOL_SIZE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -64,6 +64,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         pool_size: int = POOL_SIZE,
         own_price: OwnPrice | None = None,
         view: ViewChoice = None,
+        varied_share: float = 0.0,
     ) -> None:
         """Arguments and errors as for `VectorSim`, and `view` as in envs/features/view.py."""
         self.sim = simulator_class(scenario)(
@@ -75,6 +76,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             expected_error=expected_error,
             pool_size=pool_size,
             own_price=own_price,
+            varied_share=varied_share,
         )
         self.num_envs = num_envs
         self.cost_model = self.sim.cost_model

@@ -68,6 +68,11 @@ class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         require(len(self.tenant) <= MAX_NAME_CHARS, f"background tenant must have at most {MAX_NAME_CHARS} characters")
 
 
+def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
+    """Requests per second over calm periods and bursts."""
+    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
+
+
 class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one episode."""
 

@@ -21,7 +21,7 @@ from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
 UNPROFILED_TIER_KEYS = ("cache", "filter", "difficulty", "tenancy", "batching", "handover", "model_memory_bytes")
-UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s", "idle_after_s")
+UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge")
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
 MISSED_PERIODS = 3.2
@@ -92,7 +92,7 @@ class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """One link, both ways.  `emulated = false` leaves the real network as it is."""
 
     emulated: bool = True
-    """Whether rate, delay and jitter are emulated. If false, the real network is used as it is."""
+    """Whether rate, delay, jitter and loss are emulated. If false, the real network is used as it is."""
     rate: RateConfig = ConstantRate()
     """Rate away from the device."""
     down_rate: RateConfig = ConstantRate()
@@ -101,6 +101,8 @@ class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """One-way propagation delay, in each direction."""
     jitter_s: Annotated[float, msgspec.Meta(ge=0, lt=10)] = 0.0
     """Largest additional delay of a message. It is drawn uniformly between 0 and this."""
+    loss: Annotated[float, msgspec.Meta(ge=0, le=0.2)] = 0.0
+    """Share of the packets that are lost, in each direction. TCP repeats them, so that makes payloads slower."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -139,6 +141,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
     idle_after_s: Positive = 20.0
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute."""
+    hedge: bool = True
+    """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts."""
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 32
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02
@@ -212,14 +216,13 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 lines.append(f"{name}: time of batches MODELLED, {_batch_model(tier.batching)} of a run's time paid once for all its rows")
         for label, link in (("uplink", self.uplink), ("wan", self.wan), ("neighbour", self.neighbour)):
             if link.emulated and (label != "neighbour" or self.num_edges > 1):
-                lines.append(
-                    f"{label}: EMULATED, {link.rate.describe()}, delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
-                )
+                delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
+                lines.append(f"{label}: EMULATED, {link.rate.describe()}, {delay}" + (f", loss {link.loss * 100:g} %" if link.loss else ""))
         states = self.radio_power.radio_states
         if states.has_memory:
             lines.append(
                 f"radio: MODELLED with a promotion of {states.promotion_s:g} s and a tail of {states.tail_s:g} s after sending;"
-                " they cost energy but no time, and heartbeats do not wake the radio"
+                " they cost energy but no time, and heartbeats wake the radio too"
             )
         return lines
 

@@ -9,7 +9,6 @@ Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms fo
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 
 import numpy as np
@@ -19,10 +18,10 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
+from drlctl.envs.simulation.compiled.episodes import Pool
+from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.supported import event_driven_features
-from drlctl.envs.simulation.vectorised.episode_batch import EpisodeBatch
-from drlctl.envs.simulation.vectorised.episodes import Pool, RunningEpisodes
-from drlctl.envs.simulation.vectorised.setup import Setup
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -63,31 +62,19 @@ def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_lat
     """Every episode runs in several environments, episode * C + c, which are equal except in rollouts: there the C-th best is tried."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
-    pool = Pool(setup, seeds)
-    running = RunningEpisodes(pool, episode, episode)
     batch = EpisodeBatch(setup, len(episode))
     chosen = []
-    table = batch.requests.table
-    shared = {id(each): each for each in (setup, pool, running, pool.background, *pool.paces.values(), table)}
-    batch.start(running)
+    batch.start(Pool(setup, seeds), episode, episode)
     while not batch.over:
         raw = batch.observe()
         values = np.where(rule.predictor.allowed(raw).T, rule.values(raw), np.inf)
         tried = values.argsort(axis=0, kind="stable")[rank, np.arange(len(episode))]
         allowed = np.isfinite(values[tried, np.arange(len(episode))])
-        used = slice(int(batch.unfinished.min(initial=batch.requests.at(batch.index).start)), _end(batch, num_later))
-        before = table[:, used].copy()
-        costs = np.where(allowed, _rollout(copy.deepcopy(batch, dict(shared)), rule, tried, num_later), np.inf)
-        table[:, used] = before
+        costs = np.where(allowed, _rollout(batch.copy(), rule, tried, num_later), np.inf)
         best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
         chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
         batch.decide(chosen[-1][episode])
     return np.stack(chosen, axis=1)
-
-
-def _end(batch: EpisodeBatch, num_later: int) -> int:
-    """The end of the table's columns that a rollout changes."""
-    return batch.requests.at(min(batch.index + num_later, batch.num_requests - 1)).stop
 
 
 def _rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:

@@ -22,7 +22,7 @@ from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
-from drlctl.runtime.transport.links import PROBE_BYTES
+from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
 MAX_DRIFT = 2.0
 """Default limit: a part takes this many times as long as expected, or is this many times as fast."""

@@ -27,6 +27,7 @@ EVENTS: dict[str, str] = {
     "bad_decisions": "A decision could not be carried out, and was replaced.",
     "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was refused, and a policy's was replaced.",
     "decided_again": "A request was lost with a node above, and decided again.",
+    "overdue": "The answer from above was overdue, so the device began to compute the request too.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",
     "refused_deadline": "A request was refused, because its deadline was too short even without waiting.",

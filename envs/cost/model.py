@@ -31,7 +31,7 @@ from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Tier
-from drlctl.runtime.messages.common import NotNegative, Positive
+from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import draw_trace
@@ -39,6 +39,10 @@ from drlctl.runtime.transport.link_rates import draw_trace
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
 
+RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
+"""Varied episodes (envs/simulation/variation.py) have rates that are so many times lower or higher than the scenario's, delays that are
+so many times shorter, and so many times more requests."""
+LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
 _RATE_SEEDS = range(4)
 """Seeds of the traces whose median stands for a varying rate."""
 
@@ -68,12 +72,15 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
 
 
-class LinkRange(msgspec.Struct, frozen=True, kw_only=True):
-    """The rates that a link has in a scenario, without the lowest and the highest 2 % of the time."""
+class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The rates and delays that a link has in training.  Rates are without the lowest and the highest 2 % of the time."""
 
     lowest_bytes_per_s: Positive
     highest_bytes_per_s: Positive
     delay_s: NotNegative
+    """The shortest."""
+    longest_delay_s: NotNegative = 0.0
+    """0 if the delay does not vary."""
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
@@ -139,6 +146,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     link_ranges: tuple[LinkRange, ...] = ()
     """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
+    shortest_gap_s: float = 0.0
+    """Mean time between two requests in the heaviest bursts of training.  A much shorter one is drift; 0: unknown."""
+    heartbeats_keep_radio_awake: bool = False
+    """Whether they come within the radio's tail, so that no decision changes the energy of promotion and tail."""
     model_version: str = ""
     """As in the profile."""
 
@@ -352,6 +363,7 @@ def build_cost_model(
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
     topology = scenario.topology
+    load = scenario.workload
     job = training_job(scenario, profile)
     return CostModel(
         model=profile.model,
@@ -376,7 +388,9 @@ def build_cost_model(
         files=_files(profile, split),
         similarity=_similarity(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
-        link_ranges=(_link_range(topology.uplink, profile.uplink, "uplink"), _link_range(topology.wan, profile.wan, "wan")),
+        link_ranges=(_link_range(scenario, profile.uplink, "uplink"), _link_range(scenario, profile.wan, "wan")),
+        shortest_gap_s=1 / (max(load.rate_per_s, load.burst_rate_per_s) * (HEAVIER if scenario.training.varied_share else 1)),
+        heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
         load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
     )
@@ -462,12 +476,28 @@ def _check_profile(profile: Profile, split: str) -> None:
             raise InvalidProfile(f"variant {name!r} does not have {stages} stages, {stages + 1} cuts and {exits} exits on every tier")
 
 
-def _link_range(config: LinkConfig, measured: LinkProfile, link: str) -> LinkRange:
-    if not config.emulated:
-        rate = median_rate(config, measured, link)
-        return LinkRange(lowest_bytes_per_s=rate, highest_bytes_per_s=rate, delay_s=measured.delay_s)
-    lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
-    return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=config.delay_s)
+def _link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
+    config: LinkConfig = getattr(scenario.topology, link)
+    lowest = highest = median_rate(config, measured, link)
+    delay_s = measured.delay_s
+    if config.emulated:
+        lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
+        delay_s = config.delay_s
+    if not scenario.training.varied_share:
+        return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
+    shortest_s, longest_s = delay_range_s(delay_s, scenario.workload.deadline_s)
+    return LinkRange(
+        lowest_bytes_per_s=lowest / RATE_FACTOR,
+        highest_bytes_per_s=min(highest * RATE_FACTOR, LARGEST),
+        delay_s=shortest_s,
+        longest_delay_s=longest_s,
+    )
+
+
+def delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
+    """The shortest and the longest delay of a link in varied episodes.  With the longest, a round trip alone misses the deadline."""
+    shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
+    return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
 
 
 def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction: str = "down") -> float:

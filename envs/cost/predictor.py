@@ -24,7 +24,8 @@ over its exit paths.
 The cost is the price (envs/objective.py) of the expected quantities.  A predicted miss ends at the deadline and counts as a wrong answer.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
-requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.
+requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
+nothing if heartbeats keep the radio awake anyway.
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  Results are [N, D].
 """
@@ -155,7 +156,7 @@ class Predictor:
         self._queue_prices = (cost_model.objective.latency_per_s * np.array(cost_model.queue_factors)).astype(dtype)
         self._without_uplink, self._without_wan = _without_links(cost_model)
         states = cost_model.radio_power.radio_states
-        self._radio = states if states.has_memory and not cost_model.joules else None
+        self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
         self._exit_path_errors = ExitPathErrors(cost_model, self._dtype) if cost_model.difficulty else None
         self._exit_path_error = np.array(cost_model.expected_error, dtype)[:, None]
 

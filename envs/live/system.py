@@ -47,8 +47,8 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 
@@ -408,9 +408,7 @@ class LiveSystem:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.zero_s - float(episode.requests.arrival_s[index])
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
-        leakage = outcome.leakage
-        if self._profile is not None and outcome.decision is not None and outcome.link_bytes[0]:
-            leakage = self._profile.variants[outcome.decision.variant].leakage[outcome.decision.cuts[0]]
+        leakage = self._profile.leakage_of(outcome) if self._profile is not None else outcome.leakage
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged is not None:
             right = self._judged.is_right(answer, label) if answer else None

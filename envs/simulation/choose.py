@@ -1,6 +1,6 @@
 """The choice between the two simulators for training and tuning.
 
-    vectorised     N environments as arrays (envs/simulation/vectorised/simulator.py)
+    vectorised     N environments as arrays (envs/simulation/compiled/simulator.py)
     event-driven   the nodes' state machines in virtual time (envs/simulation/event_driven/batch.py), a hundred times slower
 
 Comparisons make a choice of their own, which also depends on the policies (experiments/studies/policies/simulated.py).
@@ -9,9 +9,9 @@ Comparisons make a choice of their own, which also depends on the policies (expe
 from __future__ import annotations
 
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.supported import event_driven_features
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
 
 
 def simulator_class(scenario: Scenario) -> type[VectorSim | EventSim]:

@@ -30,6 +30,7 @@ Reason = Literal[
     "no_decision",
     "bad_decision",
     "peer_lost",
+    "overdue",
     "refused",
     "late_controller",
     "no_controller",

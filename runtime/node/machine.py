@@ -99,7 +99,7 @@ class NodeMachine:
                 return self._on_undelivered(event)
             case events.Stop():
                 self.is_stopping = True
-                return [*self.down.leave(event.at_s)]
+                return [*self.down.leave()]
         self.counters["malformed" if isinstance(event, events.Rejected) else "unexpected"] += 1
         return []
 
@@ -108,7 +108,7 @@ class NodeMachine:
             case messages.Ping():
                 self.down.is_node(event.peer, event.at_s, message.beside)
                 load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
-                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load), event.at_s)]
+                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load))]
             case messages.Leaving():
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
@@ -214,7 +214,7 @@ class NodeMachine:
             if not peer.connection.is_reachable:
                 out += self._on_unreachable(peer, tick.at_s)
             elif not peer.held:
-                out += peer.connection.release(tick.at_s)
+                out += peer.connection.release()
             out += peer.connection.take_notes()
         if tick.memory_bytes:  # once a second
             out += self._notes.check(self.counters, self.distribution.loaded, tick.at_s)
@@ -251,7 +251,7 @@ class NodeMachine:
             pid=self.identity.pid,
             host=self.identity.host,
             processor=self.identity.processor,
-            emulated=self.identity.slowdown > 1 or any(peer.connection.link is not None for peer in self.peers.active),
+            emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.telemetry(at_s),
             links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
             neighbours=tuple(report for peer in self.peers.neighbours for report in peer.connection.telemetry(at_s)[:1]),
@@ -273,7 +273,7 @@ class NodeMachine:
             self.pipeline.remove(task)
         self.scheduler.drop_client(client.number)
         self.cache.forget(client.number)
-        out = self.measurements.refuse_waiting(client.number, "a new episode begins", at_s)
+        out = self.measurements.refuse_waiting(client.number, "a new episode begins")
         is_idle = not self.pipeline.tasks and not self.measurements.waiting
         is_reset = is_idle and not start.is_guest and self.clients.is_alone(client, at_s)
         if is_reset:
@@ -295,7 +295,7 @@ class NodeMachine:
         if not isinstance(event, Received) or event.source != "down":
             return [note]
         answer = _fault_answer(event.message)
-        return [note, events.CutOff(peer=event.peer) if answer is None else self.down.control(event.peer, answer, event.at_s)]
+        return [note, events.CutOff(peer=event.peer) if answer is None else self.down.control(event.peer, answer)]
 
 
 def _fault_answer(message: messages.Message) -> messages.Message | None:

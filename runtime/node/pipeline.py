@@ -196,10 +196,8 @@ class Pipeline:
 
     def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long for the link to the node above."""
-        above_s = self.scheduler.time_above_s(decision)
-        size = num_bytes(payload.frames) + HEADER_BYTES
-        sending_s = up.sending_until_s(task.request_id, size, at_s, task.expires_at_s - above_s)
-        return refusal_if_late(up.wait_s(at_s), sending_s + above_s, task.expires_at_s - at_s)
+        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(decision)
+        return refusal_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
         """A peer has answered."""
@@ -233,7 +231,9 @@ class Pipeline:
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
             peer.breakers.failed("cloud" if self._uses_cloud(task.decision) else "edge", at_s, is_lost=is_lost)
-        return [Lost(task, failure.message)] if is_lost or peer.is_neighbour else self.fail(task, failure.status, failure.message)
+        if is_lost or peer.is_neighbour or task.state == "overdue":
+            return [Lost(task, failure.message)]
+        return self.fail(task, failure.status, failure.message)
 
     # ------------------------------------------------------------ ending without a result
 

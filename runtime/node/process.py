@@ -37,6 +37,7 @@ from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.provision import Provision, provide
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
@@ -124,6 +125,7 @@ class NodeLoop:
         self._stop_at_s = math.inf
         self._num_stops = 0
         self._next_memory_s = 0.0
+        self._links = EmulatedLinks(config)
         tier = config.topology.tier(config.tier)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys, config.insecure))
@@ -228,6 +230,8 @@ class NodeLoop:
             self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2  # nobody is left whom the node could serve
         else:
             for event in self._sockets.read(endpoint):
+                if isinstance(event, events.Received):
+                    self._links.received(event)
                 self._handle(event)
                 self._take(self._worker.done)  # between messages too, so that the worker does not idle
 
@@ -247,7 +251,7 @@ class NodeLoop:
         is_new_second = at_s >= self._next_memory_s
         if not is_new_second and at_s < self.machine.next_tick_at_s:
             return
-        for event in self._sockets.moving(at_s):
+        for event in (*self._sockets.moving(at_s), *self._links.moving(self.machine.node.peers.active, at_s)):
             self._handle(event)
         if not is_new_second:
             self._handle(events.Tick(at_s=at_s))
@@ -266,16 +270,17 @@ class NodeLoop:
 
     def _handle(self, event: Event) -> None:
         for instruction in self.machine.handle(event):
-            self._perform(instruction)
+            self._perform(instruction, event.at_s)
 
-    def _perform(self, instruction: Instruction) -> None:
+    def _perform(self, instruction: Instruction, at_s: float) -> None:
         match instruction:
-            case events.Send(release_at_s=release_at_s):
-                if release_at_s > time.perf_counter():
-                    self._delays.hold(instruction)
+            case events.Send():
+                if (arrives_at_s := self._links.arrives_at_s(instruction, at_s)) > at_s:
+                    self._delays.hold(instruction, arrives_at_s)
                 else:
                     self._send(instruction)
-            case events.DropHeld(client=client):
+            case events.RestartLinks(client=client):
+                self._links.restart(instruction)
                 self._delays.drop(client)
             case events.Run() | events.RunBatch() if self._worker.is_quick(instruction):
                 self._quick.append(instruction)

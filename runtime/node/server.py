@@ -101,7 +101,7 @@ class ServerMachine:
         )
         out = self._accept(task, work, event.at_s)
         ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.queue(event.at_s))
-        return [node.down.control(event.peer, ack, event.at_s, task.request_id), *out]
+        return [node.down.control(event.peer, ack, task.request_id), *out]
 
     def _accept(self, task: Task, work: Work, at_s: float) -> list[Effect]:
         node = self.node
@@ -112,12 +112,12 @@ class ServerMachine:
         if work.version and own and work.version != own:
             node.counters["other_version"] += 1
             text = other_version_text(f"the {node.identity.tier}", task.model, own, work.version)
-            return [self._failure(Failed(task, "peer_lost", text), at_s)]
+            return [self._failure(Failed(task, "peer_lost", text))]
         try:
             self._check(work, task.payload)
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
-            return [self._failure(Failed(task, "bad_input", str(exc)), at_s)]
+            return [self._failure(Failed(task, "bad_input", str(exc)))]
         node.down.count_work(task.sender, node.scheduler.paced_s(work.decision, at_s))
         if node.identity.tier == "edge":
             node.counters["from_neighbours"] += task.handed_over
@@ -182,7 +182,7 @@ class ServerMachine:
                 out.append(self._result(effect, at_s))
             elif isinstance(effect, Failed):
                 self.node.counters[f"failed_{effect.status}"] += 1
-                out.append(self._failure(effect, at_s))
+                out.append(self._failure(effect))
             elif isinstance(effect, Lost):
                 out += self._act(self._on_lost(effect.task, effect.message, at_s), at_s)
             else:
@@ -209,9 +209,9 @@ class ServerMachine:
             reused=task.reused,
             reused_at=task.reused_at,
         )
-        return self.node.down.payload(task.sender, task.request_id, result, finished.logits, at_s)
+        return self.node.down.payload(task.sender, task.request_id, result, finished.logits)
 
-    def _failure(self, failed: Failed, at_s: float) -> Send:
+    def _failure(self, failed: Failed) -> Send:
         task = failed.task
         failure = Failure(request_id=request_id_of(task.request_id), client=task.client, status=failed.status, message=failed.message)
-        return self.node.down.control(task.sender, failure, at_s, task.request_id)
+        return self.node.down.control(task.sender, failure, task.request_id)

@@ -17,7 +17,7 @@ from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
-from drlctl.runtime.messages import TIERS, Decision, Tier
+from drlctl.runtime.messages import TIERS, Decision, Outcome, Tier
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
 # Loading of model segments, for nodes that do not have all models in memory.
@@ -374,6 +374,13 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def narrowest_cut(self, variant: str) -> int:
         """The cut between two stages that has the fewest bytes; 0 for a model of one stage."""
         return min(range(1, self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
+
+    def leakage_of(self, outcome: Outcome) -> float:
+        """The measured leakage of what a request has sent. It is 1 if the device computed the request after it had sent something."""
+        decision = outcome.decision
+        if decision is None or not outcome.link_bytes[0] or decision.cuts[0] >= self.end(decision):
+            return outcome.leakage
+        return self.variants[decision.variant].leakage[decision.cuts[0]]
 
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""

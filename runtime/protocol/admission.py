@@ -46,31 +46,6 @@ def refusal_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | 
     return Refusal(reason="wait", message=text)
 
 
-class Lag:
-    """How much later than expected a neighbour's acknowledgements arrive, because hosts are busy: the mean and two mean deviations.
-
-    Sources: Jacobson, Congestion avoidance and control, SIGCOMM 1988; RFC 6298 (smoothing; it adds four deviations).
-    """
-
-    MEAN_SMOOTHING = 1 / 8
-    DEVIATION_SMOOTHING = 1 / 4
-
-    def __init__(self) -> None:
-        self._mean_s = self._deviation_s = 0.0
-        self._measured_at_s = -math.inf
-
-    def add(self, late_s: float, at_s: float) -> None:
-        """Add an acknowledgement that came `late_s` after its expected time."""
-        late_s = max(0.0, late_s)
-        self._deviation_s += self.DEVIATION_SMOOTHING * (abs(late_s - self._mean_s) - self._deviation_s)
-        self._mean_s += self.MEAN_SMOOTHING * (late_s - self._mean_s)
-        self._measured_at_s = at_s
-
-    def expected_s(self, at_s: float) -> float:
-        """The lag to expect; 0 without a recent measurement."""
-        return self._mean_s + 2 * self._deviation_s if at_s - self._measured_at_s <= CURRENT_S else 0.0
-
-
 class Pace:
     """The duration of a node's computations relative to their expected duration: a smoothed average.
 
@@ -89,6 +64,11 @@ class Pace:
             self._latest = took_s / expected_s
             self._value += SMOOTHING * (min(self._latest, 2 * self._value) - self._value)
             self._measured_at_s = at_s
+
+    @property
+    def last(self) -> float:
+        """The pace, however old its measurement is."""
+        return self._value
 
     def expected(self, at_s: float) -> float:
         """The pace; 1 without a recent measurement."""

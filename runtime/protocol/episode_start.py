@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.runtime.messages import EpisodeStarted, StartEpisode
 from drlctl.runtime.protocol.clients import KnownClient
-from drlctl.runtime.protocol.events import DropHeld, Instruction, Send
+from drlctl.runtime.protocol.events import Instruction, RestartLinks, Send
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
 
@@ -35,16 +35,18 @@ class EpisodeStarts:
         A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
         """
         client.epoch_s = at_s + start.starts_in_s
-        self._down.restart_link(client, start.seed)
         connections = [self._peers.up] if self._peers.up is not None else []
         if not self._down.is_beside(client.peer):
             connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
         self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
         passed_on = msgspec.structs.replace(start, client=client.number)
-        out: list[Instruction] = [DropHeld(client=client.number)]
+        neighbours = tuple(connection.name for connection in connections if connection.target == "neighbour")
+        out: list[Instruction] = [
+            RestartLinks(client=client.number, seed=start.seed, zero_s=client.epoch_s, below=client.peer, neighbours=neighbours)
+        ]
         for connection in connections:
-            connection.restart_link(client, start.seed)
-            out += [connection.control(passed_on, at_s, past_emulation=True), connection.probe(at_s)]
+            connection.restart(client.number, is_guest=start.is_guest)
+            out += [connection.control(passed_on), connection.probe(at_s)]
         return out
 
     def started(self, node: bytes, message: EpisodeStarted) -> None:
@@ -60,7 +62,7 @@ class EpisodeStarts:
 
     def answer(self) -> list[Instruction]:
         """EpisodeStarted for each client whose episode all nodes have started, once the upward link has been measured again."""
-        if not self._starts or (self._peers.up is not None and not self._peers.up.estimator.is_current):
+        if not self._starts or (self._peers.up is not None and not self._peers.up.estimate.is_current):
             return []
         ready = [start for start in self._starts.values() if not start.awaited]
         for start in ready:

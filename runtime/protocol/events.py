@@ -264,22 +264,21 @@ Event = (
 
 
 class Send(msgspec.Struct, frozen=True, kw_only=True):
-    """Send a message through a socket, not before `release_at_s` (0: now)."""
+    """Send a message through a socket."""
 
     target: Source
     message: Message
     payload: Payload = NO_PAYLOAD
     peer: bytes = b""
-    release_at_s: float = 0.0
     request_id: int = -1
     """Local id of the request or transfer that the message belongs to; -1 for none.
 
-    Messages that still wait for their release are dropped when the client of their request starts an episode.
+    Messages that are still on an emulated link are dropped when the client of their request starts an episode.
     """
     num_bytes: int = 0
     """Size of a payload for another node, on the wire."""
     sending_s: float = 0.0
-    """Transmission time of a payload for a peer; estimated on real links."""
+    """Estimated transmission time of a payload for a peer."""
 
     @property
     def frames(self) -> list[Frame]:
@@ -405,10 +404,16 @@ class CopyService(msgspec.Struct, frozen=True, kw_only=True):
     """As in CacheQuery; None: copy no answers."""
 
 
-class DropHeld(msgspec.Struct, frozen=True, kw_only=True):
-    """A client starts an episode: drop delayed messages of its requests."""
+class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
+    """A client starts an episode. Emulated links drop the messages of its requests, and follow the traces of the seed."""
 
     client: int
+    seed: int
+    zero_s: float
+    below: bytes
+    """The peer through which the client sends."""
+    neighbours: tuple[bytes, ...] = ()
+    """The neighbours that start the episode too."""
 
 
 class CutOff(msgspec.Struct, frozen=True, kw_only=True):
@@ -429,7 +434,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
 
 Instruction = (
     Send
-    | DropHeld
+    | RestartLinks
     | Run
     | RunBatch
     | RunMeasure

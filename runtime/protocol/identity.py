@@ -23,6 +23,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     processor: str = ""
     slowdown: float
     """1 on real hosts; more on emulated tiers."""
+    has_emulated_link: bool = False
+    """For its status only."""
     has_fixed_times: bool = False
     """Whether computations take the expected time, because the tier is emulated or simulated."""
     max_waiting: int

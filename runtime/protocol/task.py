@@ -13,8 +13,9 @@ from drlctl.runtime.messages import Decision, Reused, Span, Status, Tier
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
-State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "beside"]
-"""What a task waits for. `ready`: nothing. `above`: the answer of the node above. `beside`: that of a neighbour."""
+State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "beside", "overdue"]
+"""What a task waits for. `ready`: nothing. `above`: the answer of the node above. `beside`: that of a neighbour.
+`overdue`: as `above`, while the device computes the same request too (runtime/node/device/hedging.py)."""
 _WHEREABOUTS: dict[State, str] = {
     "loading": "while it waited on the {} for its model",
     "computing": "on the {}",

@@ -52,16 +52,16 @@ class Participant:
         """A training message from a session or another node."""
         match event.message:
             case FitStart():
-                return self._on_start(event.peer, event.message, event.at_s)
+                return self._on_start(event.peer, event.message)
             case FitQuery(request_id=request_id, job=job):
                 if job != self.job or self._role is None:
-                    return [self._refuse(event.peer, request_id, f"no job {job!r} is running on this node", event.at_s)]
+                    return [self._refuse(event.peer, request_id, f"no job {job!r} is running on this node")]
                 report = self._role.report(request_id, event.message.since_round)
-                return [self._ports.down_control(event.peer, report, event.at_s)]
+                return [self._ports.down_control(event.peer, report)]
             case FitStop(request_id=request_id, job=job):
-                return self._on_stop(event.peer, request_id, job, event.at_s)
+                return self._on_stop(event.peer, request_id, job)
             case SetTau(job=job) if job == self.job and not self._decides_rounds:
-                return self._ports.up_control(event.message, event.at_s) if event.source == "down" else []
+                return self._ports.up_control(event.message) if event.source == "down" else []
             case _ if self._role is not None and getattr(event.message, "job", None) == self.job:
                 return self._role.on_message(event)
             case _:
@@ -115,14 +115,14 @@ class Participant:
 
     # ------------------------------------------------------------ starting and stopping
 
-    def _on_start(self, peer: bytes, start: FitStart, at_s: float) -> list[Instruction]:
+    def _on_start(self, peer: bytes, start: FitStart) -> list[Instruction]:
         if self._start is not None and self._start.job != start.job:
-            return [self._refuse(peer, start.request_id, f"busy with job {self.job!r}; stop it first", at_s)]
+            return [self._refuse(peer, start.request_id, f"busy with job {self.job!r}; stop it first")]
         if self._start is not None and self._prepared is not None:
-            return [self._ready(peer, start.request_id, self._prepared, at_s)]
+            return [self._ready(peer, start.request_id, self._prepared)]
         if start.role == "peer" and self._ports.name not in start.clients:
             known = ", ".join(start.clients)
-            return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}", at_s)]
+            return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
         self._start_requests.append((peer, start.request_id))
         if self._start is not None:
             return []
@@ -138,10 +138,10 @@ class Participant:
         self._start_requests = []
         if prepared.error or self._start is None:
             self._start = None
-            return [self._refuse(peer, request_id, prepared.error, at_s) for peer, request_id in requests]
+            return [self._refuse(peer, request_id, prepared.error) for peer, request_id in requests]
         self._prepared = prepared
         self._role = self._make_role(self._start, prepared, at_s)
-        return [*(self._ready(peer, request_id, prepared, at_s) for peer, request_id in requests), *self.tick(at_s)]
+        return [*(self._ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
 
     def _make_role(self, start: FitStart, prepared: Prepared, at_s: float) -> RoleBase:
         match start.role:
@@ -172,25 +172,25 @@ class Participant:
             case "peer":
                 return GossipPeer(start.job, start.clients, prepared, self._ports)
 
-    def _on_stop(self, peer: bytes, request_id: int, job: str, at_s: float) -> list[Instruction]:
+    def _on_stop(self, peer: bytes, request_id: int, job: str) -> list[Instruction]:
         if job != self.job:
-            return [self._refuse(peer, request_id, f"no job {job!r} is running on this node", at_s)]
+            return [self._refuse(peer, request_id, f"no job {job!r} is running on this node")]
         report = self._role.report(request_id, 0) if self._role is not None else None
         self._start = self._prepared = self._role = None
         requests = self._start_requests
         self._start_requests = []
-        refusals = [self._refuse(other, number, f"job {job!r} was stopped before it was ready", at_s) for other, number in requests]
+        refusals = [self._refuse(other, number, f"job {job!r} was stopped before it was ready") for other, number in requests]
         answer = report or FitReport(request_id=request_id, job=job, phase="joining", round=0)
-        return [Forget(job=job), *refusals, self._ports.down_control(peer, answer, at_s)]
+        return [Forget(job=job), *refusals, self._ports.down_control(peer, answer)]
 
-    def _ready(self, peer: bytes, request_id: int, prepared: Prepared, at_s: float) -> Instruction:
+    def _ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
         ready = FitReady(
             request_id=request_id,
             num_examples=prepared.num_examples,
             num_parameters=prepared.num_parameters,
             resumed_round=len(prepared.records),
         )
-        return self._ports.down_control(peer, ready, at_s)
+        return self._ports.down_control(peer, ready)
 
-    def _refuse(self, peer: bytes, request_id: int, message: str, at_s: float) -> Instruction:
-        return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message), at_s)
+    def _refuse(self, peer: bytes, request_id: int, message: str) -> Instruction:
+        return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message))

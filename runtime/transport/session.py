@@ -29,8 +29,8 @@ from drlctl.runtime.messages import (
     StatusReport,
     Submit,
 )
+from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.links import REQUEST_ID_BITS
 from drlctl.runtime.transport.sockets import Context, Poller
 
 Answer = TypeVar("Answer")

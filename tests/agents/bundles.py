@@ -11,7 +11,7 @@ from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.messages import Observation
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_profile, make_scenario

@@ -19,6 +19,7 @@ REASONS: dict[Reason, str] = {
     "no_decision": "Neither the policy nor the queue price found a decision.",
     "bad_decision": "The device could not carry out the decision, or it exceeded the privacy limit.",
     "peer_lost": "The request was lost with a node above, and decided again.",
+    "overdue": "The answer from above was overdue, and the device's own computation came first, or the request ended without an answer.",
     "refused": "The controller was asked, and refused to decide.",
     "late_controller": "The controller had to be asked, and did not answer within `decision_budget_s`.",
     "no_controller": "The device had neither a policy nor a controller.",

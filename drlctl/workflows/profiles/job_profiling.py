@@ -9,15 +9,16 @@ import numpy as np
 from drlctl.envs.job_config import JobConfig, decided_tau, fixed_tau
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.vectorised.setup import link_in_force
+from drlctl.envs.simulation.variation import link_in_force
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.profile.job_profile import JobProfile
 from drlctl.runtime.training.profile.recording import Recording
-from drlctl.runtime.transport.link_rates import RateConfig, draw_trace
-from drlctl.runtime.transport.links import RateTrace
+from drlctl.runtime.transport.emulated_link import draw_rates
+from drlctl.runtime.transport.link_rates import RateConfig
+from drlctl.runtime.transport.tcp_model import sent_at_s
 
 _SEEDS, _STARTS_S = range(8), tuple(range(0, 60, 5))
 """Seeds of rate traces, and start times in them, over which the time of a transfer is averaged."""
@@ -48,8 +49,8 @@ def profile_job_live(scenario: Scenario, nodes: RunningNodes, uplink: LinkProfil
 
 def mean_transfer_s(rate: RateConfig, direction: str, num_bytes: float) -> float:
     """Mean time of a transfer over an idle link, s."""
-    traces = [RateTrace(draw_trace(rate, seed, "uplink", direction)) for seed in _SEEDS]
-    times = [trace.time_of(trace.bytes_until(start_s) + num_bytes) - start_s for trace in traces for start_s in _STARTS_S]
+    traces = [draw_rates(rate, seed, "uplink", direction, 0.0) for seed in _SEEDS]
+    times = [sent_at_s(trace, rates.tolist(), num_bytes, start_s) - start_s for trace, rates in traces for start_s in _STARTS_S]
     return float(np.mean(times))
 
 

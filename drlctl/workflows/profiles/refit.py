@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
-from drlctl.envs.simulation.vectorised.setup import background_job_s, link_in_force
-from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.envs.simulation.variation import link_in_force, with_edge_load
+from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, mean_rate_per_s
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate
@@ -26,8 +26,6 @@ MAD_TO_SIGMA = 1.4826
 """Standard deviation of a normal distribution over its median absolute deviation."""
 LARGEST_LOAD = 3.0
 """A reported load of the edge counts as at most this many times its capacity."""
-MOST_BACKGROUND = 200
-"""Largest number of background requests for each of the device's.  The simulator keeps all of them in memory."""
 LONGEST_GAP = 20
 """A gap between two requests counts as at most this many times the upper quartile, so that a pause does not hide the load."""
 
@@ -54,25 +52,16 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
     return Pair(replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None), profile)
 
 
-def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
-    """Requests per second over calm periods and bursts."""
-    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
-
-
 def _median(values: Sequence[float], otherwise: float) -> float:
     return statistics.median(values) if len(values) >= MIN_SAMPLES else otherwise
 
 
 def _background(fitted: Pair, requests: Sequence[Recorded]) -> BackgroundConfig:
     """Background requests that load the edge as much as it has reported.  Unchanged if the scenario simulates other devices."""
-    before = fitted.scenario.background
-    job_s = background_job_s(*fitted)
     loads = [min(each.observation.neighbours_load, LARGEST_LOAD) for each in requests if each.observation.nodes[1].reachable]
-    if len(loads) < MIN_SAMPLES or not job_s or fitted.scenario.topology.num_devices > 1:
-        return before
-    shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
-    factor = min(statistics.fmean(loads) / job_s, MOST_BACKGROUND * mean_rate_per_s(fitted.scenario.workload)) / mean_rate_per_s(shape)
-    return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
+    if len(loads) < MIN_SAMPLES or fitted.scenario.topology.num_devices > 1:
+        return fitted.scenario.background
+    return with_edge_load(*fitted, statistics.fmean(loads))
 
 
 def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:
@@ -85,7 +74,7 @@ def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:
     sigma = min(MAD_TO_SIGMA * float(np.median(abs(logs - np.median(logs)))), 3.0)
     shape = before.rate if isinstance(before.rate, CellularRate) else CellularRate(median_bytes_per_s=median, fade_factor=1.0)
     delay_s = statistics.median(view.delay_s for view in views)
-    return replace(before, emulated=True, rate=replace(shape, median_bytes_per_s=median, sigma=sigma), delay_s=delay_s)
+    return replace(before, rate=replace(shape, median_bytes_per_s=median, sigma=sigma), delay_s=delay_s)
 
 
 def _load(before: WorkloadConfig, requests: Sequence[Recorded]) -> WorkloadConfig:

@@ -13,11 +13,11 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import JobProgress, OutcomeQuantities, OwnPrice, job_price, price_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.quantities import EndedBatch
+from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.compiled.simulator import SimStep
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
-from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
-from drlctl.envs.simulation.vectorised.setup import Answers
-from drlctl.envs.simulation.vectorised.simulator import SimStep
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -41,14 +41,18 @@ class EventSim:
         expected_error: bool = False,
         pool_size: int = 0,
         own_price: OwnPrice | None = None,
+        varied_share: float = 0.0,
     ) -> None:
+        self._varied_share = varied_share
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.workload.num_requests
         self.num_envs = num_envs
         self._expected_error = expected_error
         self._constants = SimulationConstants(scenario, profile, split)
-        self._answers = Answers(self.cost_model, profile, split, expected_error)
+        setup = Setup(scenario, profile, self.cost_model, split, expected_error)
+        self._answers = setup.answers
+        self._backups = {decision: len(self.decisions) + index for index, decision in enumerate(setup.backups)}
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
@@ -115,7 +119,7 @@ class EventSim:
     # ------------------------------------------------------------ episodes
 
     def _start(self, seeds: Sequence[int]) -> RawState:
-        self._episodes = [EventEpisode(self._constants, seed, self._tau) for seed in seeds]
+        self._episodes = [EventEpisode(self._constants.of_episode(seed, self._varied_share), seed, self._tau) for seed in seeds]
         self._actions: list[dict[int, int]] = [{} for _ in seeds]
         self._pending: list[dict[int, float]] = [{} for _ in seeds]
         self._index = 0
@@ -153,7 +157,13 @@ class EventSim:
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no"]
         if self._expected_error and computed:
-            actions = np.array([self._actions[env][one.request_id] for env, one in (found[n] for n in computed)])
+            actions = np.array([self._action_of(*found[n]) for n in computed])
             examples = np.array([self._episodes[env].requests.example[one.request_id] for env, one in (found[n] for n in computed)])
             wrong[computed] = self._answers.wrong(self._answers.exit_paths(actions, examples), examples)
         return wrong
+
+    def _action_of(self, env: int, outcome: Outcome) -> int:
+        """Index of the decision that has answered.  The device's backups follow the actions."""
+        if outcome.decided_by == "fallback" and outcome.decision is not None:
+            return self._backups[outcome.decision]
+        return self._actions[env][outcome.request_id]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable
 
@@ -12,10 +13,10 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.training_job import training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
-from drlctl.envs.simulation.event_driven.manifests import TierManifest, tier_manifests
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
-from drlctl.envs.simulation.vectorised.setup import link_in_force
+from drlctl.envs.simulation.manifests import TierManifest, tier_manifests
+from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.errors import InvalidProfile, SystemFailure
@@ -23,13 +24,10 @@ from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredic
 from drlctl.runtime.messages import TIERS, Decision, Observation, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.config import NodeConfig, node_configs
-from drlctl.runtime.profiling.profile import LinkProfile, Profile
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs.raw import spec_of
 
 Decide = Callable[[Observation], Decision]
-IDEAL_LINK = LinkProfile(rate_bytes_per_s=1e12, delay_s=0.0)
-"""Stands for a real link between edges, which profiles do not measure."""
 
 
 class SimulationConstants:
@@ -55,9 +53,7 @@ class SimulationConstants:
         self._difficulty = self._predict_difficulty()
         self.inspectors = {tier: SimulatedInspector(profile, tier, self.difficulty_of) for tier in TIERS}
         self.difficulty = {profile.model: difficulty_predictor(profile)} if self._difficulty else {}
-        self.topology = _simulated(scenario.topology, profile)
-        device = NodeConfig(name="device", tier="device", topology=self.topology, max_similarity=scenario.workload.max_similarity)
-        self.configs = node_configs(device, self.topology.num_devices)
+        self._set_nodes(episode_scenario(scenario, profile, 0))
         self.job = training_job(scenario, profile)
         self.background = background_decision(scenario.background, profile.model, profile.exit_ends)
         if self.background.variant not in profile.variants:
@@ -65,6 +61,19 @@ class SimulationConstants:
         self.decide_for_others = _least_cost(scenario, profile, split) if scenario.topology.num_devices > 1 else _no_other_device
         """Decides the requests of the further devices."""
         self.fixed_fractions = {tier: {profile.model: self._fixed_fractions(tier)} for tier in TIERS}
+
+    def _set_nodes(self, scenario: Scenario) -> None:
+        """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
+        self.topology = msgspec.structs.replace(scenario.topology, decision_budget_s=sys.float_info.max)
+        device = NodeConfig(name="device", tier="device", topology=self.topology, max_similarity=scenario.workload.max_similarity)
+        self.configs = node_configs(device, self.topology.num_devices)
+
+    def of_episode(self, seed: int, varied_share: float) -> SimulationConstants:
+        """The constants with the links and loads of `episode_scenario`."""
+        other = copy.copy(self)
+        other.scenario = episode_scenario(self.scenario, self.profile, seed, varied_share)
+        other._set_nodes(other.scenario)
+        return other
 
     def difficulty_of(self, example: int) -> tuple[float, ...]:
         """The predicted difficulty of an example; empty without difficulty prediction."""
@@ -94,13 +103,6 @@ class SimulationConstants:
                 f"the profile of {profile.model!r} has no times of batches; measure it again, or set {tier}.batching.fixed_fraction"
             )
         return {name: fraction for name, fraction in measured.items() if fraction is not None}
-
-
-def _simulated(topology: Topology, profile: Profile) -> Topology:
-    """The topology with real links emulated at their measured speed, and with devices that wait for every decision."""
-    measured = {"uplink": profile.uplink, "wan": profile.wan, "neighbour": IDEAL_LINK}
-    links = {name: msgspec.structs.replace(link_in_force(getattr(topology, name), link), emulated=True) for name, link in measured.items()}
-    return msgspec.structs.replace(topology, **links, decision_budget_s=sys.float_info.max)
 
 
 def _least_cost(scenario: Scenario, profile: Profile, split: str) -> Decide:

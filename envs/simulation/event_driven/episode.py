@@ -6,11 +6,9 @@ the outcome of a request without a decision; `uplink_s` and `wan_s` half before 
 
 from __future__ import annotations
 
-import math
 from collections import deque
 
 import msgspec
-import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.client import DeviceClient, OtherClient
@@ -20,18 +18,18 @@ from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import simulated_nodes
-from drlctl.envs.system import PREPARE_S
+from drlctl.envs.simulation.start import BOOT_S, first_pings_s, time_zero_s
 from drlctl.envs.workload import background_work, draw_background
-from drlctl.runtime.messages import Decision, Observation, Outcome, Submit, TauSpec
+from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.node.emulation import line_of
+from drlctl.runtime.protocol.events import RestartLinks, Send
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import unpack
-from drlctl.runtime.transport.links import EmulatedLink
+from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 BACKGROUND_PEER = b"background"
-_PHASE_SALT = 13
 
 
 class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,15 +100,12 @@ class EventEpisode:
     def _start_nodes(self, seed: int) -> float:
         """Start the nodes early enough for several pings before the episode.  Returns its time zero."""
         topology = self._constants.topology
-        period_s = topology.telemetry_period_s
-        delays_s = topology.uplink.delay_s + topology.wan.delay_s + topology.neighbour.delay_s
-        num_pings = math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3
-        zero_s = 1.0 + num_pings * period_s  # not from 0 on, because state machines use time 0 for "never"
-        phases_s = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(2 + len(self._others)) * period_s
-        first_s, edges_s, *others_s = phases_s.tolist()
-        starts_s = [0.0, *[edges_s] * topology.num_edges, first_s, *others_s]
+        zero_s = time_zero_s(topology)
+        first_s, edges_s, *others_s = first_pings_s(topology, seed)
+        starts_s = [BOOT_S, *[edges_s] * topology.num_edges, first_s, *others_s]
         for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
-            self._clock.at(1.0 + start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.identity.tier, 0))
+            node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, below=b""))
+            self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.identity.tier, 0))
         return zero_s
 
     def _schedule(self, seed: int) -> None:
@@ -123,13 +118,15 @@ class EventEpisode:
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
         """Schedule the training job from time zero to the last arrival."""
-        link = self._constants.topology.uplink
-        uplink = self._device.node.peers.up
-        assert uplink is not None, "a simulated device has an edge"
-        downlink = EmulatedLink(link.down_rate, link.delay_s, 0.0, "uplink", "down")
+        topology = self._constants.topology
+        connection = self._device.node.peers.up
+        uplink = self._client.device.links.up
+        assert connection is not None, "a simulated device has an edge"
+        assert uplink is not None, "simulated links are emulated"
+        downlink = EmulatedLink(topology.uplink.down_rate, line_of(topology.uplink), "uplink", "down", topology.telemetry_period_s)
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
-        simulated = SimulatedJob(job, tau, self._clock, uplink, downlink, self._zero_s, last_s)
+        simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, self._zero_s, last_s)
         self._device.job = simulated
         self._client.device.interrupt = simulated.interrupt
         return simulated
@@ -191,9 +188,7 @@ class EventEpisode:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""
         simulated_input = self._client.inputs[outcome.request_id]
         profile = self._constants.profile
-        leakage = outcome.leakage
-        if outcome.decision is not None and outcome.link_bytes[0]:
-            leakage = profile.variants[outcome.decision.variant].leakage[outcome.decision.cuts[0]]
+        leakage = profile.leakage_of(outcome)
         joules = outcome.energy_joules
         if outcome.decision is not None and (info := profile.variants[outcome.decision.variant]).has_energy:
             joules = info.joules(outcome.decision.cuts, profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit])

@@ -2,7 +2,7 @@
 
     weights arrive --> tau local steps --> update on the uplink --> aggregation --> weights to the device
 
-The rules are those of the vectorised simulator (envs/simulation/vectorised/job.py).
+The rules are those of the compiled simulator (envs/simulation/compiled/local_steps.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
-from drlctl.runtime.transport.links import EmulatedLink
+from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 _ALONE = np.zeros(1, dtype=np.int64)
 """Index of the only environment in its JobRounds."""
@@ -35,7 +35,8 @@ class SimulatedJob:
         job: TrainingJob,
         tau: TauSpec | None,
         clock: Clock,
-        uplink: Connection,
+        connection: Connection,
+        uplink: EmulatedLink,
         downlink: EmulatedLink,
         start_s: float,
         last_s: float,
@@ -47,6 +48,7 @@ class SimulatedJob:
         self.rounds = JobRounds(job, 1, tau)
         self._job = job
         self._clock = clock
+        self._connection = connection
         self._uplink = uplink
         self._downlink = downlink
         self._start_s = start_s
@@ -101,13 +103,11 @@ class SimulatedJob:
         self._left_s = 0.0
         self._view.advance(number, int(self.rounds.tau_now[0]))
         self._sent_as = transfer_id = TRANSFER_BASE + number
-        link = self._uplink.link
-        assert link is not None, "simulated links are emulated"
         num_bytes = round(self.rounds.up_bytes)
-        self._uplink.expect_ack(transfer_id, num_bytes, now_s, link.transfer(transfer_id, num_bytes, now_s))
-        landed_s = link.free_at_s + link.delay_s
-        acknowledged_s = landed_s + self._downlink.delay_s
-        self._clock.at(acknowledged_s, self._uplink.on_ack, transfer_id, acknowledged_s)
+        self._connection.expect_ack(transfer_id, num_bytes, now_s)
+        landed_s = self._uplink.send_payload(transfer_id, num_bytes, now_s)
+        acknowledged_s = landed_s + self._uplink.line.delay_s
+        self._clock.at(acknowledged_s, self._connection.on_ack, transfer_id, acknowledged_s)
         self._clock.at(landed_s + self._job.aggregation_s, self._aggregate)
 
     def _aggregate(self) -> None:
@@ -115,8 +115,7 @@ class SimulatedJob:
         if now_s > self._last_s:
             return
         drift = self.rounds.aggregate(_ALONE, np.array([now_s - self._start_s]))
-        transfer = self._downlink.transfer(0, round(self._job.down_bytes), now_s)
-        self._clock.at(transfer.arrives_at_s, self._begin, float(drift[0]))
+        self._clock.at(self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s), self._begin, float(drift[0]))
 
     # ------------------------------------------------------------ the controller's side
 
@@ -133,4 +132,4 @@ class SimulatedJob:
             tau = int(self.rounds.tau_now[0])
             done = math.floor(tau - self._remaining_s(at_s) / self._job.step_s + _ROUNDING)
             self._view.advance(number, max(0, done))
-        return self._view.view(at_s, self._uplink.unacknowledged_bytes(self._sent_as) if self._sent_as is not None else 0)
+        return self._view.view(at_s, self._connection.unacknowledged_bytes(self._sent_as) if self._sent_as is not None else 0)

@@ -14,6 +14,7 @@ from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message
 from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Source, Tick
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -59,8 +60,11 @@ class VirtualNode(ABC):
 class SimulatedNode(VirtualNode):
     """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in real time."""
 
-    def __init__(self, clock: Clock, machine: Machine, worker: Worker, inspector: SimulatedInspector, pictures: Pictures) -> None:
+    def __init__(
+        self, clock: Clock, machine: Machine, links: EmulatedLinks, worker: Worker, inspector: SimulatedInspector, pictures: Pictures
+    ) -> None:
         super().__init__(clock, machine)
+        self.links = links
         self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
         """Target and peer of a Send -> the node that receives it, and the source and peer that it sees."""
         self.client: Callable[[Send], None] | None = None
@@ -79,6 +83,15 @@ class SimulatedNode(VirtualNode):
         self._tick_s = np.inf
         self.handle(Tick(at_s=self._clock.now_s, memory_bytes=memory_bytes))
 
+    def handle(self, event: Event) -> None:
+        """Handle an event after the emulated links have seen it, or have told what moves on them."""
+        if isinstance(event, Received):
+            self.links.received(event)
+        elif isinstance(event, Tick):
+            for moving in self.links.moving(self.machine.node.peers.active, event.at_s):
+                super().handle(moving)
+        super().handle(event)
+
     def _perform(self, instruction: Instruction) -> None:
         now_s = self._clock.now_s
         match instruction:
@@ -92,8 +105,10 @@ class SimulatedNode(VirtualNode):
                 self._later(self._inspector.inspect(instruction, self._pictures, now_s))
             case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart() if self.model_loader is not None:
                 self.model_loader.perform(instruction)
-            case events.Connect() | events.DropHeld():
-                pass  # an episode has one controller, and nothing from an earlier one to drop
+            case events.RestartLinks():
+                self.links.restart(instruction)
+            case events.Connect():
+                pass  # an episode has one controller
             case events.Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {instruction.details}")
             case events.Note():
@@ -113,7 +128,7 @@ class SimulatedNode(VirtualNode):
         receiver = self.receivers.get((send.target, send.peer))
         if receiver is not None:
             node, source, peer = receiver
-            at_s = max(send.release_at_s, self._clock.now_s)
+            at_s = self.links.arrives_at_s(send, self._clock.now_s)
             self._clock.at(at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes)
         elif self.client is not None:
             self.client(send)

@@ -9,6 +9,7 @@ from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoade
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import Equipment, build_machine
+from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 
@@ -16,10 +17,12 @@ from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pictures) -> dict[str, SimulatedNode]:
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
+    overheads = constants.profile.overheads
     for config in constants.configs:
         tier = config.tier
         machine = build_machine(config, _equipment(constants, tier))
-        node = nodes[config.name] = SimulatedNode(clock, machine, constants.workers[tier], constants.inspectors[tier], pictures)
+        links = EmulatedLinks(config, {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2, "neighbour": overheads.wan_s / 2})
+        node = nodes[config.name] = SimulatedNode(clock, machine, links, constants.workers[tier], constants.inspectors[tier], pictures)
         if constants.loading is not None:
             has_files = not config.topology.fetches(tier)
             node.model_loader = SimulatedModelLoader(clock, constants.loading, constants.manifests[tier], has_files, node.handle)
@@ -35,14 +38,12 @@ def _equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
     profile = constants.profile
     topology = constants.topology
     manifests = [constants.manifests[tier]]
-    wan_s = profile.overheads.wan_s / 2
     return Equipment(
         models=HostedModels(manifests, {profile.model: profile.model_version}),
         model_memory=ModelMemory(manifests, topology.tier(tier).model_memory_bytes) if topology.loads_late(tier) else None,
         fixed_fractions=constants.fixed_fractions[tier],
         difficulty=constants.difficulty,
         is_profiled=True,
-        overheads_s={"uplink": profile.overheads.uplink_s / 2, "wan": wan_s, "neighbour": wan_s},
         bytes_of=constants.payloads.bytes_of,
         read=constants.answers.read,
     )

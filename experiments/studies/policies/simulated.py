@@ -21,10 +21,10 @@ from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.quantities import EndedBatch
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_vectorised
-from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, run_episode

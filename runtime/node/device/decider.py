@@ -19,7 +19,6 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import (
     BundleFound,
@@ -38,6 +37,7 @@ from drlctl.runtime.messages import (
     StartEpisode,
     client_of,
 )
+from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.node.device.policies import Assigned, Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
@@ -62,11 +62,12 @@ class Chosen(msgspec.Struct, frozen=True):
     decided_by: DecidedBy
 
 
-def device_only(manifest: Manifest) -> Decision:
-    """The decision for the full model of the first variant on the device."""
-    variant = "fp32" if "fp32" in manifest.variants else min(manifest.variants)
-    cuts = (manifest.num_stages, manifest.num_stages)
-    return Decision(model=manifest.model, variant=variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
+def by_fallback(request: DeviceRequest, decision: Decision, reason: Reason) -> Chosen:
+    """A decision that the device makes in place of the policy."""
+    request.task.state = "ready"
+    if request.origin is not None:
+        request.origin = replace(request.origin, reason=reason)
+    return Chosen(request, decision, "fallback")
 
 
 @dataclass(slots=True)
@@ -189,17 +190,14 @@ class Decider:
         self._node.counters["fallbacks"] += 1
         return [self.decide_alone(request, request.origin.observation, reason)]
 
-    def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason) -> Chosen:
-        """The fallback's decision. The device computes everything without a fallback for the model, and after two losses."""
-        task = request.task
-        task.state = "ready"
-        if request.origin is not None:
-            request.origin = replace(request.origin, reason=reason)
-        if (fallback := self._fallback_for(task.model)) is not None and request.num_losses < 2:
+    def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason, otherwise: Decision | None = None) -> Chosen:
+        """The fallback's decision. Without one for the model, and after two losses, it is `otherwise`, or else everything on the device."""
+        model = request.task.model
+        if (fallback := self._fallback_for(model)) is not None and request.num_losses < 2:
             decision = fallback(observation)
             if self._is_valid(request, decision):
-                return Chosen(request, decision, "fallback")
-        return Chosen(request, device_only(self._node.models.find(task.model)), "fallback")
+                return by_fallback(request, decision, reason)
+        return by_fallback(request, otherwise or device_only(self._node.models.find(model)), reason)
 
     def _fallback_for(self, model: str) -> Fallback | None:
         present = self.policies.present

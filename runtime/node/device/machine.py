@@ -1,7 +1,8 @@
-"""The state machine of a device. It has a node, and four parts for its clients' requests:
+"""The state machine of a device. It has a node, and five parts for its clients' requests:
 
     Submit --> Intake --> Observer --> Decider --> the node's pipeline --> Outcomes --> Outcome
                              ^------------ Lost ------------+
+                                           Hedging ---------^  if the answer from above is overdue
 
 With a filter, a cache or a difficulty predictor, the input is inspected first. If the frame filter skips a frame, the device answers
 at once. It looks in the result cache after the decision, because the decision is part of the key.
@@ -23,7 +24,8 @@ from drlctl.runtime import messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import JobView, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
-from drlctl.runtime.node.device.decider import Chosen, Decider
+from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
+from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, read_answer
@@ -92,6 +94,8 @@ class DeviceMachine:
         self.intake = Intake(node, topology.max_in_flight, streams, difficulty or {})
         self.observer = Observer(node, self.requests, self._radio)
         self.decider = Decider(node, self.requests, controller, policy, fallback, topology.decision_budget_s, topology.max_in_flight)
+        self.hedging = Hedging(node, self.requests)
+        self._hedges = topology.hedge
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -102,6 +106,8 @@ class DeviceMachine:
             if expired := node.pipeline.expire(event.at_s):
                 out += self._act(expired, event.at_s)
             out += self._act(self._on_event(event), event.at_s)
+            while (overdue := self.hedging.take_overdue(event.at_s)) is not None:
+                out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
             if loaded := node.pipeline.load(event.at_s):
                 out += self._act(loaded, event.at_s)
             if node.scheduler.may_start:
@@ -167,8 +173,7 @@ class DeviceMachine:
         for effect in effects:
             match effect:
                 case Send():
-                    if isinstance(effect.message, Work):
-                        self.outcomes.sent(self.requests[effect.request_id], effect, at_s)
+                    self._note(effect, at_s)
                     out.append(effect)
                 case Chosen():
                     out += self._act(self._carry_out(effect, at_s), at_s)
@@ -181,6 +186,15 @@ class DeviceMachine:
                 case _:
                     out.append(effect)
         return out
+
+    def _note(self, send: Send, at_s: float) -> None:
+        if isinstance(send.message, Work):
+            request = self.requests[send.request_id]
+            self.outcomes.sent(request, send, at_s)
+            if self._hedges:
+                self.hedging.sent(request, at_s)
+        elif isinstance(send.message, messages.Ping):
+            self.outcomes.pinged(at_s)
 
     # ------------------------------------------------------------ a request, step by step
 
@@ -198,6 +212,7 @@ class DeviceMachine:
             return [Send(target="down", peer=event.peer, message=outcome)]
         request = self.requests[request_id] = self.intake.accept(request_id, submit, event)
         self.decider.accepted()
+        self.outcomes.accepted(request)
         inspection = self.intake.inspection(request)
         return [inspection] if inspection is not None else self._decide(request, event.at_s)
 
@@ -238,18 +253,32 @@ class DeviceMachine:
     def _on_lost(self, lost: Lost, at_s: float) -> Effects:
         """Let the fallback decide a request again that was lost with a tier above."""
         request = self.requests[lost.task.request_id]
+        if lost.task.state == "overdue":  # the device computes it already
+            return []
         if not self.decider.may_retry(request, at_s):
             return self.node.pipeline.fail(lost.task, "peer_lost", lost.message)
         self.node.counters["decided_again"] += 1
+        self._begin_again(request, at_s)
+        observation = self.observer.observe(request, self.job.view(at_s), at_s)
+        return [self.decider.decide_alone(request, observation, "peer_lost", self.hedging.backup(lost.task, at_s))]
+
+    def _hedge(self, request: DeviceRequest, at_s: float) -> Chosen:
+        self.node.counters["overdue"] += 1
+        self._begin_again(request, at_s)
+        return by_fallback(request, self.hedging.backup(request.task, at_s), "overdue")
+
+    def _begin_again(self, request: DeviceRequest, at_s: float) -> None:
         self.outcomes.lost(request, at_s)
         request.num_losses += 1
         request.above_s = ()
         request.task.begin_again(request.input)
-        return [self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), "peer_lost")]
 
     def _on_finished(self, finished: Finished, at_s: float) -> Send:
         task = finished.task
         request = self.requests[task.request_id]
+        if request.overdue is not None and task is request.overdue.task:
+            self.outcomes.overtaken(request, request.overdue, at_s)
+            request = request.overdue
         assert task.decision is not None, "a task finishes after its decision"
         answer = self._read(self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)
         if answer is None:
@@ -299,7 +328,7 @@ class DeviceMachine:
         started, is_reset = self.node.start_episode(client, start, event.at_s)
         if is_reset:
             self.observer.reset()
-            self._radio.restart()
+            self.outcomes.restart()
         return [connect, *failures, *started]
 
     def _check_idle(self, at_s: float) -> None:
@@ -308,7 +337,7 @@ class DeviceMachine:
         elif at_s - self._used_at_s >= self._idle_after_s:
             self._is_idle = True
             for peer in self.node.peers.active:
-                peer.connection.is_resting = True
+                peer.connection.heartbeat.is_resting = True
 
     def _wake(self, at_s: float) -> None:
         self._used_at_s = at_s
@@ -324,7 +353,7 @@ class DeviceMachine:
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
-        return min(self.decider.next_tick_at_s, self.node.next_tick_at_s)
+        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, self.node.next_tick_at_s)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: that of the question."""

@@ -10,10 +10,11 @@ import msgspec
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, JobView, LinkView, NodeTelemetry, NodeView, Observation, Tier, Trends, client_of
-from drlctl.runtime.node.device.decider import device_only
+from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import refusal_if_late
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S, next_trends
 from drlctl.runtime.protocol.task import Task
@@ -104,11 +105,11 @@ class Observer:
             return []
         up = node.peers.above.connection
         avoided = node.peers.above.breakers.avoided(at_s)
-        if avoided or up.is_unconfirmed:
+        if avoided or up.heartbeat.is_unconfirmed:
             spare_s = self._spare_s(task, at_s)
             if spare_s < 0:
                 avoided = []
-            elif up.is_unconfirmed and spare_s < SAFETY * up.patience_s:
+            elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.patience_s(up.heartbeat, up.estimate):
                 avoided = ["edge", "cloud"]
         other = up.other_version(task.model, node.models.versions[task.model], with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
@@ -129,8 +130,8 @@ class Observer:
         request.uplink_bytes = self.sizes.expected_bytes(decision, p, request.file_bytes) if p < end else 0
         request.wan_bytes = self.sizes.expected_bytes(decision, q, request.file_bytes) if q < end else 0
         up = self._node.peers.up
-        if up is not None and up.is_unconfirmed and p < end:
-            up.confirm_within(self._spare_s(request.task, at_s) / SAFETY, at_s)
+        if up is not None and up.heartbeat.is_unconfirmed and p < end:
+            heartbeat.confirm_within(up.heartbeat, up.estimate, self._spare_s(request.task, at_s) / SAFETY, at_s)
 
     def late_above(self, request: DeviceRequest, decision: Decision, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long on edge or cloud, behind this device's own requests.
@@ -143,9 +144,9 @@ class Observer:
         scheduler = self._node.scheduler
         computing_s = scheduler.computing_above_s(decision)
         needed_s = scheduler.pace.least(at_s) * scheduler.expected_s(decision)
-        needed_s += up.sending_s(request.task.request_id, request.uplink_bytes, at_s) + scheduler.time_above_s(decision)
+        needed_s += up.sending_s(request.uplink_bytes, at_s) + scheduler.time_above_s(decision)
         left_s = request.task.expires_at_s - at_s
-        lag_s = up.lag_s(max(0.0, left_s - needed_s), at_s)
+        lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         wait_s = 0.0
         for index, own_s in enumerate(computing_s):
             if own_s:

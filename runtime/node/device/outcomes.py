@@ -28,6 +28,7 @@ from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer
+from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 NO_SPAN = Span()
@@ -59,14 +60,35 @@ class Outcomes:
         self._node = node
         self._power = power
         self._radio = radio
+        self._heartbeat_joules = 0.0
+
+    def pinged(self, at_s: float) -> None:
+        """The radio sends a heartbeat, which wakes it or keeps it awake."""
+        if self._radio.power.radio_states.has_memory:
+            self._heartbeat_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
+
+    def accepted(self, request: DeviceRequest) -> None:
+        """A request pays for the heartbeats since the last one, whatever its decision."""
+        request.spent_joules += self._heartbeat_joules
+        self._heartbeat_joules = 0.0
+
+    def restart(self) -> None:
+        """An episode begins with an idle radio."""
+        self._radio.restart()
+        self._heartbeat_joules = 0.0
 
     def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
-        """The radio sends the request's work."""
-        request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
+        """The radio sends the request's work. That counts until the deadline, because after an outage the estimate can be any time."""
+        duration_s = min(send.sending_s, max(0.0, request.task.expires_at_s - at_s))
+        request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=duration_s))
 
     def lost(self, request: DeviceRequest, at_s: float) -> None:
         """The request's decision was lost. The energy of its computation still counts."""
         request.spent_joules = self._energy_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
+
+    def overtaken(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
+        """An overdue answer has come before the device's own. What the device has computed of that still counts."""
+        overdue.spent_joules += self._power.above_idle_joules(_busy_s(request.task, at_s))
 
     def refused(self, submit: Submit, status: Status, message: str) -> Outcome:
         """The outcome of a request that was not accepted."""
@@ -120,9 +142,13 @@ class Outcomes:
     def _energy_joules(self, request: DeviceRequest, at_s: float) -> float:
         """Energy for the request until `at_s`. A computation that continues after the deadline counts until the deadline."""
         task = request.task
-        until_s = task.computed_at_s or min(at_s, task.expires_at_s)
-        busy_s = (until_s - task.started_at_s) / task.rows if task.started_at_s else 0.0  # the rows of a batch share its duration
-        return self._power.above_idle_joules(busy_s + task.inspect_s) + request.spent_joules
+        return self._power.above_idle_joules(_busy_s(task, at_s) + task.inspect_s) + request.spent_joules
+
+
+def _busy_s(task: Task, at_s: float) -> float:
+    """Time of the task's computation on the device. The rows of a batch share its duration."""
+    until_s = task.computed_at_s or min(at_s, task.expires_at_s)
+    return (until_s - task.started_at_s) / task.rows if task.started_at_s else 0.0
 
 
 def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> Breakdown:
@@ -167,7 +193,7 @@ def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
         instants.append(("load", task.loaded_at_s))
     if task.started_at_s:
         instants += [("queue", task.started_at_s), ("compute", task.computed_at_s)]
-    elif task.state not in ("loading", "above"):
+    elif task.state not in ("loading", "above", "overdue"):
         instants.append(("queue", 0.0))  # it ended while it waited
     if task.handed_at_s:
         instants += [("serialise", task.handed_at_s), ("upstream", task.answered_at_s)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass
 
@@ -40,7 +41,11 @@ class DeviceRequest:
     """Time that the device's policy took after `decided_at_s`. The clock of a state machine stands still during an event."""
     decided_by: DecidedBy = "nobody"
     num_losses: int = 0
-    """How often it was lost with a tier above."""
+    """How often it was lost with a tier above, or overdue."""
+    hedge_at_s: float = math.inf
+    """When the device begins to compute it, unless the answer has come."""
+    overdue: DeviceRequest | None = None
+    """From then on, the request as it was before, which still waits for that answer."""
 
     computes_on: tuple[bool, bool, bool] = (False, False, False)
     """Per tier, whether its decision gives the tier something to compute."""
@@ -51,7 +56,7 @@ class DeviceRequest:
     """Expected time of its computations on edge and cloud; empty if it does not leave the device."""
 
     spent_joules: float = 0.0
-    """Marginal energy of its transfers (runtime/energy/radio.py), and of computations for a decision that was lost."""
+    """Marginal energy of its transfers and of the heartbeats before it (runtime/energy/radio.py), and of computations for a decision that was lost."""
 
 
 def check_decision(manifest: Manifest, decision: Decision, max_similarity: float, counters: Counter[str]) -> None:

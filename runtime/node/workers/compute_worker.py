@@ -236,10 +236,10 @@ class DelayLine:
         self._thread = threading.Thread(target=self._loop, name="delay-line", daemon=True)
         self._thread.start()
 
-    def hold(self, send: Send) -> None:
+    def hold(self, send: Send, release_at_s: float) -> None:
         """Release a message at its time. Messages with the same release time keep their order."""
         with self._changed:
-            heapq.heappush(self._heap, (send.release_at_s, next(self._order), send))
+            heapq.heappush(self._heap, (release_at_s, next(self._order), send))
             if self._heap[0][2] is send:
                 self._changed.notify()
 

@@ -55,17 +55,17 @@ class Distribution:
         out = list[Instruction]()
         match message:
             case ManifestQuery() if event.source == "down":
-                out = self._uploads.on_manifest_query(event.peer, message, at_s)
+                out = self._uploads.on_manifest_query(event.peer, message)
             case ChunkQuery() if event.source == "down":
                 out = self._uploads.on_chunk_query(event.peer, message)
             case ManifestFound() if event.source == "up":
-                out = self._uploads.on_manifest_found(message, at_s)
+                out = self._uploads.on_manifest_found(message)
             case Chunk() if event.source == "up":
                 out = self._downloads.on_chunk(message, event.payload, at_s)
             case NotHere() if event.source == "up":
                 trouble = Trouble(reason=message.reason, message=message.message)
-                out = self._uploads.on_not_here(message, at_s) + self._downloads.on_not_here(message.name, trouble, at_s)
-        return out + self._settle(at_s)
+                out = self._uploads.on_not_here(message) + self._downloads.on_not_here(message.name, trouble, at_s)
+        return out + self._settle()
 
     def on_event(self, event: DistributionEvent) -> list[Instruction]:
         """Handle the results of the threads that read, store and load files."""
@@ -76,14 +76,14 @@ class Distribution:
                 out = self._downloads.on_kept(event)
             case PartRead():
                 out = self._uploads.on_part_read(event)
-        return out + self._settle(event.at_s)
+        return out + self._settle()
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Repeat overdue requests, or give up if the node above is unreachable."""
         out = self._downloads.tick(at_s)
         if self._peers.up is not None and not self._peers.up.is_reachable:
-            out += self._uploads.lost(at_s)
-        return out + self._settle(at_s)
+            out += self._uploads.lost()
+        return out + self._settle()
 
     @property
     def next_tick_at_s(self) -> float:
@@ -95,12 +95,12 @@ class Distribution:
         loads = self.loading.counters if self.loading is not None else {}
         return {**self._downloads.counters, **self._uploads.counters, **loads}
 
-    def _settle(self, at_s: float) -> list[Instruction]:
+    def _settle(self) -> list[Instruction]:
         """Continue what waits for downloads that have ended, which may end others."""
         out: list[Instruction] = []
         while ended := self._downloads.take_ended():
             for sha256, trouble in ended:
-                out += self._uploads.on_file(sha256, trouble, at_s)
+                out += self._uploads.on_file(sha256, trouble)
                 if self.loading is not None:
                     out += self.loading.on_file(sha256, trouble)
         return out

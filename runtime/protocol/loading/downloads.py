@@ -143,7 +143,7 @@ class Downloads:
         overdue = [(sha256, fetch) for sha256, fetch in self._fetches.items() if _due_s(fetch) <= at_s]
         for _, fetch in overdue:
             fetch.timer.send_again(at_s)
-        return [self._query(sha256, fetch, at_s) for sha256, fetch in overdue]
+        return [self._query(sha256, fetch) for sha256, fetch in overdue]
 
     @property
     def next_tick_at_s(self) -> float:
@@ -160,11 +160,11 @@ class Downloads:
     def _ask(self, sha256: str, fetch: _Fetch, at_s: float) -> Instruction:
         fetch.active = True
         fetch.timer.send(at_s)
-        return self._query(sha256, fetch, at_s)
+        return self._query(sha256, fetch)
 
-    def _query(self, sha256: str, fetch: _Fetch, at_s: float) -> Instruction:
+    def _query(self, sha256: str, fetch: _Fetch) -> Instruction:
         assert self._peers.up is not None, "nothing is fetched without a node above"
-        return self._peers.up.control(ChunkQuery(sha256=sha256, offset=fetch.num_received), at_s)
+        return self._peers.up.control(ChunkQuery(sha256=sha256, offset=fetch.num_received))
 
     def _wrong(self, sha256: str, fetch: _Fetch, what: str, at_s: float) -> list[Instruction]:
         """Wrong bytes arrived: start again, and fail after the last attempt."""

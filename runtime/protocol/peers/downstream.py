@@ -1,16 +1,13 @@
-"""Connections from other nodes and from clients. Emulated links to nodes have queues of their own; links to clients are real."""
+"""Connections from other nodes and from clients."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import Leaving, Message
-from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
-from drlctl.runtime.transport.links import EmulatedLink
 
 PRESENT_S = 1.0
 """A node that will stop waits this long after the last ping of a node below."""
@@ -19,12 +16,9 @@ SHORTEST_COUNT_S = 0.004
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
 
-MakeLink = Callable[[], EmulatedLink]
-
 
 @dataclass(slots=True)
 class _Node:
-    link: EmulatedLink | None
     beside: bool
     pinged_at_s: float
     counted_at_s: float
@@ -36,20 +30,13 @@ class _Node:
 
 
 class Downstream:
-    """Sends answers to the nodes below, to neighbours and to clients. Its methods return Send instructions.
+    """Sends answers to the nodes below, to neighbours and to clients. Its methods return Send instructions."""
 
-    `make_link` and `make_beside` create the emulated links to a node below and to a neighbour; None: real links.
-    """
-
-    def __init__(self, make_link: MakeLink | None, make_beside: MakeLink | None = None, bytes_of: BytesOf = sealed_bytes) -> None:
-        self._make_link = make_link
-        self._make_beside = make_beside
+    def __init__(self, bytes_of: BytesOf = sealed_bytes) -> None:
         self._bytes_of = bytes_of
         self._nodes: dict[bytes, _Node] = {}
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
-        self._episode = (0, 0.0)
-        """Seed and time zero of the latest episode."""
 
     def is_node(self, peer: bytes, at_s: float, beside: bool = False) -> None:
         """Register a peer that sent a ping as a node. `beside`: a neighbour of the same tier."""
@@ -59,11 +46,7 @@ class Downstream:
             return
         # nodes that reconnect have new ids, so old ones would accumulate
         self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
-        make_link = self._make_beside if beside else self._make_link
-        link = make_link() if make_link is not None else None
-        if link is not None:
-            link.restart(*self._episode)
-        self._nodes[peer] = _Node(link, beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s)
+        self._nodes[peer] = _Node(beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s)
 
     def count_work(self, peer: bytes, work_s: float) -> None:
         """A node or a client has offered work of this expected duration."""
@@ -80,9 +63,9 @@ class Downstream:
             node.counted_s = self._offered_s
         return node.others_load
 
-    def leave(self, at_s: float) -> list[Send]:
+    def leave(self) -> list[Send]:
         """Tell all nodes that this one will stop."""
-        return [self.control(peer, Leaving(), at_s) for peer in self._nodes]
+        return [self.control(peer, Leaving()) for peer in self._nodes]
 
     def release(self, peer: bytes) -> None:
         """This node has no more work of the peer."""
@@ -101,27 +84,11 @@ class Downstream:
         """Whether the peer is a node of the same tier."""
         return peer in self._nodes and self._nodes[peer].beside
 
-    def restart_link(self, client: KnownClient, seed: int) -> None:
-        """Start a client's episode: answers to it follow another rate trace."""
-        self._episode = (seed, client.epoch_s)
-        link = self.link_to(client.peer)
-        if link is not None:
-            link.restart(seed, client.epoch_s, client.number)
+    def control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
+        """Send a message without a payload. `request_id`: local id of the request that it is about."""
+        return Send(target="down", peer=peer, message=message, request_id=request_id)
 
-    def link_to(self, peer: bytes) -> EmulatedLink | None:
-        """The emulated link to a node; None for clients and real links."""
-        node = self._nodes.get(peer)
-        return node.link if node is not None else None
-
-    def control(self, peer: bytes, message: Message, at_s: float, request_id: int = -1) -> Send:
-        """Send a control message. `request_id`: local id of the request that it is about."""
-        link = self.link_to(peer)
-        release_at_s = link.control_arrives_at_s(at_s) if link is not None else 0.0
-        return Send(target="down", peer=peer, message=message, release_at_s=release_at_s, request_id=request_id)
-
-    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload, at_s: float) -> Send:
+    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload) -> Send:
         """Send a payload."""
         size = self._bytes_of(message, payload)
-        link = self.link_to(peer)
-        due_s = link.transfer(transfer_id, size, at_s).arrives_at_s + link.overhead_s if link is not None else 0.0
-        return Send(target="down", peer=peer, message=message, payload=payload, release_at_s=due_s, request_id=transfer_id, num_bytes=size)
+        return Send(target="down", peer=peer, message=message, payload=payload, request_id=transfer_id, num_bytes=size)

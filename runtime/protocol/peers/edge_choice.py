@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, EdgeView, Leaving, Offer, OfferQuery
 from drlctl.runtime.protocol.events import Announced, Connect, ConnectionChanged, Instruction, Note, Received, Send, Tick
-from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, next_multiple
+from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S
+from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 
 ASK_S = 0.5
@@ -113,7 +114,7 @@ class EdgeChoice:
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
         """Ask for an offer. The id is the time in microseconds, so the answer tells the round-trip time."""
         used_by = self._name if edge in self._peers.active else None
-        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.is_resting)
+        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.is_resting)
         return [Send(target="up", peer=edge.name, message=query)] if edge.is_open else []
 
     def _update(self, at_s: float) -> list[Instruction]:
@@ -128,7 +129,7 @@ class EdgeChoice:
                 self._noted.add((edge.name, reason))
                 out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
         if at_s >= self._ask_at_s:
-            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.is_resting else at_s + ASK_S
+            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.is_resting else at_s + ASK_S
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
                 edge.num_unanswered += 1
@@ -168,7 +169,7 @@ class EdgeChoice:
         if edge.offer is None:
             return out
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
-        edge.connection.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S  # the offer is from an idle time
+        edge.connection.heartbeat.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S  # the offer is from an idle time
         note = Note(text="the device uses an edge", details={"name": edge.offer.name, "edge": edge.name.decode()})
         return [*out, note, *self._ask(edge, at_s)]
 

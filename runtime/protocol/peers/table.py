@@ -69,7 +69,7 @@ class Peer:
             client=client_of(task.request_id),
             decision=decision,
             stage=stage,
-            budget_s=self.connection.budget_s(task.request_id, payload, task.expires_at_s, at_s),
+            budget_s=self.connection.budget_s(payload, task.expires_at_s, at_s),
             tenant=task.tenant,
             fresh=task.fresh,
             handed_over=task.handed_over or self.is_neighbour,
@@ -135,9 +135,9 @@ class Peers:
 
     def use(self, peer: Peer) -> None:
         """Make this peer the node above. Estimates and failures from an earlier use are forgotten."""
-        is_resting = self.up is not None and self.up.is_resting
+        is_resting = self.up is not None and self.up.heartbeat.is_resting
         peer.connection = self.up = peer.connection.leading_to(peer.name)
-        peer.connection.is_resting = is_resting
+        peer.connection.heartbeat.is_resting = is_resting
         peer.breakers = Breakers()
         self.above = peer
         if peer not in self.active:

@@ -44,11 +44,11 @@ class Measurements:
         if request_id in self._asked_by:
             return []  # a repeated request
         if len(self._asked_by) >= MAX_MEASUREMENTS:
-            return [self._refuse(client.peer, request_id, "overload", f"{MAX_MEASUREMENTS} measurements are unfinished", at_s)]
+            return [self._refuse(client.peer, request_id, "overload", f"{MAX_MEASUREMENTS} measurements are unfinished")]
         try:
             reference_s = self._reference_s(measure)
         except InvalidInput as exc:
-            return [self._refuse(client.peer, request_id, "bad_input", str(exc), at_s)]
+            return [self._refuse(client.peer, request_id, "bad_input", str(exc))]
         job = RunMeasure(
             request_id=request_id,
             model=measure.model,
@@ -74,7 +74,7 @@ class Measurements:
             refusal = self._scheduler.offer_measurement(job, self._expected_s(job), at_s)
         if refusal is None:
             return []
-        return [self._refuse(self._ended(job.request_id), job.request_id, refusal.status, refusal.message, at_s)]
+        return [self._refuse(self._ended(job.request_id), job.request_id, refusal.status, refusal.message)]
 
     def done(self, event: MeasuredRun) -> list[Instruction]:
         """Send the result to the client, or queue the rest of the measurement behind the requests that wait."""
@@ -85,7 +85,7 @@ class Measurements:
             return self.go_on(msgspec.structs.replace(job, repeats=job.repeats - len(event.host_s)), None, event.at_s)
         peer = self._ended(event.request_id)
         if event.error:
-            return [self._refuse(peer, event.request_id, "internal", event.error, event.at_s)]
+            return [self._refuse(peer, event.request_id, "internal", event.error)]
         tier_s, host_s = ([time_s for part in parts for time_s in getattr(part, name)] for name in ("tier_s", "host_s"))
         answer = Measured(request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s))
         return [Send(target="down", peer=peer, message=answer)]
@@ -95,10 +95,10 @@ class Measurements:
         """Segments that must stay in memory for queued measurements."""
         return set(map(segment_of, self._queued.values()))
 
-    def refuse_waiting(self, client: int, message: str, at_s: float) -> list[Instruction]:
+    def refuse_waiting(self, client: int, message: str) -> list[Instruction]:
         """Refuse the client's measurements that do not run yet. The running one is finished and answered."""
         waiting = [request_id for request_id in self.waiting if client_of(request_id) == client]
-        return [self._refuse(self._ended(request_id), request_id, "peer_lost", message, at_s) for request_id in waiting]
+        return [self._refuse(self._ended(request_id), request_id, "peer_lost", message) for request_id in waiting]
 
     @property
     def waiting(self) -> list[int]:
@@ -110,8 +110,8 @@ class Measurements:
         self._measured.pop(request_id, None)
         return self._asked_by.pop(request_id, b"")
 
-    def _refuse(self, peer: bytes, request_id: int, status: Status, message: str, at_s: float) -> Send:
-        return self._down.control(peer, Failure(request_id=request_id_of(request_id), status=status, message=message), at_s, request_id)
+    def _refuse(self, peer: bytes, request_id: int, status: Status, message: str) -> Send:
+        return self._down.control(peer, Failure(request_id=request_id_of(request_id), status=status, message=message), request_id)
 
     def _expected_s(self, job: RunMeasure) -> float:
         """Expected time until the measurement is done or makes way."""

@@ -33,6 +33,8 @@ class Scheduler:
         """Segments that the worker is using, on nodes that load and unload models."""
         self.running_measurement: int | None = None
         """Id of the measurement that runs; None if none does."""
+        self._runs_stages = False
+        """Whether the running job does. The time of encoding alone has no expected duration, and tells nothing about the pace."""
         self._sizes = PayloadSizes(models)
         self._above = list(zip(TIERS[TIERS.index(identity.tier) + 1 :], identity.slowdowns_above, strict=False))
         """The tiers above with their slowdowns, nearest first."""
@@ -64,7 +66,7 @@ class Scheduler:
             task.expires_at_s,
             at_s=at_s,
             tenant=lane,
-            remainder_s=self._remainder_s(task.request_id, decision, stop, at_s),
+            remainder_s=self._remainder_s(decision, stop, at_s),
             key=self._batch_key(manifest, run),
         )
 
@@ -101,16 +103,18 @@ class Scheduler:
                 return jobs[0], dropped
             rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
             if rows:
+                self._runs_stages = rows[0].start < rows[0].stop
                 self.running_segments = tasks[rows[0].request_id].segments  # all rows of a batch have the same segment
                 return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
             self._queue.finished()  # their requests have ended
 
     def finished(self, at_s: float) -> None:
         """The running job is done."""
-        if self._queue.running is not None and self.running_measurement is None:
+        if self._queue.running is not None and self._runs_stages:
             started_at_s, expected_s = self._queue.running
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished()
+        self._runs_stages = False
         self.running_segments = ()
         self.running_measurement = None
 
@@ -181,11 +185,11 @@ class Scheduler:
         delay_s = sum(delay_s for (tier, _), delay_s in links if manifest.stage_range(decision, tier)[0] < end)
         return sum(self.computing_above_s(decision)) + 2 * delay_s
 
-    def _remainder_s(self, request_id: int, decision: Decision, stop: int, at_s: float) -> float:
+    def _remainder_s(self, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
         if self._peers.up is None or stop == self._models.of(decision).end(decision):
             return 0.0
-        return self._peers.up.sending_s(request_id, self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
+        return self._peers.up.sending_s(self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
 
     def _batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""

@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.messages import IDLE_PERIOD_S, DecisionOrigin, Ended, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
-from drlctl.runtime.protocol.peers.connection import next_multiple
+from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 
 REPORT_PERIOD_S = 0.25
 MAX_ORIGINS_BYTES = 32 * 1024

@@ -93,7 +93,7 @@ class CentralClient(RoleBase):
         self._join_at_s = at_s + REMIND_S
         if not self._joules:
             return []
-        sent = self._ports.up_control(Uploaded(job=self._job.name, client=self._ports.name, joules=self._joules), at_s)
+        sent = self._ports.up_control(Uploaded(job=self._job.name, client=self._ports.name, joules=self._joules))
         self._joules = 0.0 if sent else self._joules
         return sent
 

@@ -62,7 +62,7 @@ class CentralServer(RoleBase):
                 self._peers[client] = event.peer
                 if client in self._held and self._held[client].total != total:
                     del self._held[client]  # the client has restarted with other examples
-                return [self._want(client, event.at_s), *self._go_on(event.at_s)]
+                return [self._want(client), *self._go_on(event.at_s)]
             case Upload() if event.source == "down" and event.message.client in self._expected:
                 return self._on_upload(event, event.message)
             case Uploaded(client=client, joules=joules) if event.source == "down" and client in self._expected:
@@ -121,13 +121,13 @@ class CentralServer(RoleBase):
         if self._progress.phase == "joining":
             self._since.uploaded_at_s = at_s
             self._progress.join_by_s = max(self._progress.join_by_s, at_s + self._job.round_deadline_s)
-        want = [self._want(stored.client, at_s)] if stored.client in self._peers else []
+        want = [self._want(stored.client)] if stored.client in self._peers else []
         return [*want, *self._go_on(at_s)]
 
-    def _want(self, client: str, at_s: float) -> Instruction:
+    def _want(self, client: str) -> Instruction:
         held = self._held.get(client)
         wanted = Wanted(job=self._job.name, client=client, first=held.num if held is not None else 0)
-        return self._ports.down_control(self._peers[client], wanted, at_s)
+        return self._ports.down_control(self._peers[client], wanted)
 
     def _complete(self) -> tuple[str, ...]:
         """Clients whose upload is complete."""

@@ -51,25 +51,25 @@ class Ports:
         send = self._peers.up.payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
         return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=send.sending_s)
 
-    def up_control(self, message: Message, at_s: float) -> list[Instruction]:
+    def up_control(self, message: Message) -> list[Instruction]:
         """Send a small message to the node above; empty if it is not reachable."""
-        return [self._peers.up.control(message, at_s)] if self._peers.up is not None and self._peers.up.is_reachable else []
+        return [self._peers.up.control(message)] if self._peers.up is not None and self._peers.up.is_reachable else []
 
-    def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
+    def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
         """Send a payload to a node below."""
         transfer_id = next(self._ids)
-        send = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        send = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload)
         return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=0.0)
 
-    def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
+    def down_control(self, peer: bytes, message: Message) -> Send:
         """Send a small message to a node below, or to a session."""
-        return self._down.control(peer, message, at_s)
+        return self._down.control(peer, message)
 
     def acknowledge(self, event: Received) -> list[Instruction]:
         """Tell the sender of a payload that it has arrived."""
         assert isinstance(event.message, WithPayload)
         ack = Ack(request_id=event.message.request_id)
-        return [self.down_control(event.peer, ack, event.at_s)] if event.source == "down" else self.up_control(ack, event.at_s)
+        return [self.down_control(event.peer, ack)] if event.source == "down" else self.up_control(ack)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Bytes of a payload to the node above that are not yet acknowledged."""

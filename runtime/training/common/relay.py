@@ -41,20 +41,20 @@ class Relay(RoleBase):
         match event.message:
             case Join(client=client) if event.source == "down":
                 self._peers[client] = event.peer
-                return self._ports.up_control(event.message, event.at_s)
+                return self._ports.up_control(event.message)
             case Declined() | Uploaded() | MaskKeys() | KeyShares() | Revealed() if event.source == "down":
-                return self._ports.up_control(event.message, event.at_s)
+                return self._ports.up_control(event.message)
             case Gossip(target=target) if target in self._peers:
-                return [*self._ports.acknowledge(event), *self._pass_down(target, event.message, event.payload, event.at_s)]
+                return [*self._ports.acknowledge(event), *self._pass_down(target, event.message, event.payload)]
             case Contribution() | Upload() | PeerState() | Gossip() if event.source == "down":
                 passed_on = self._pass_up(event.message, event.payload, event.at_s)
                 return [*self._ports.acknowledge(event), *passed_on]
             case Round(client=client) if event.source == "up":
                 self._rounds = max(self._rounds, event.message.round)
-                return [*self._ports.acknowledge(event), *self._pass_down(client, event.message, event.payload, event.at_s)]
+                return [*self._ports.acknowledge(event), *self._pass_down(client, event.message, event.payload)]
             case Wanted() | KeyBook() | SealedShares() | Survivors() if event.source == "up" and event.message.client in self._peers:
                 client = event.message.client
-                return [self._ports.down_control(self._peers[client], event.message, event.at_s)]
+                return [self._ports.down_control(self._peers[client], event.message)]
             case _:
                 return []
 
@@ -62,13 +62,13 @@ class Relay(RoleBase):
         sent = self._ports.up(message, payload, at_s)
         return [sent.send] if sent is not None else []  # if unsent, the server counts the client as missing at the deadline
 
-    def _pass_down(self, client: str, message: Round | Gossip, payload: Payload, at_s: float) -> list[Instruction]:
+    def _pass_down(self, client: str, message: Round | Gossip, payload: Payload) -> list[Instruction]:
         peer = self._peers.get(client)
         if peer is None and isinstance(message, Round):
-            return self._decline(message.round, f"{client} has not joined at {self._ports.name}", at_s, client)
+            return self._decline(message.round, f"{client} has not joined at {self._ports.name}", client)
         if peer is None:
             return []  # a message for a peer that has not joined; its weight is lost
-        return [self._ports.down(peer, message, payload, at_s).send]
+        return [self._ports.down(peer, message, payload).send]
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The joined clients and the last round forwarded."""

@@ -59,9 +59,9 @@ class RoleBase(ABC):
         if at_s < self._join_at_s:
             return []
         self._join_at_s = at_s + again_s
-        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=num_examples, base=base), at_s)
+        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=num_examples, base=base))
 
-    def _decline(self, number: int, reason: str, at_s: float, client: str = "") -> list[Instruction]:
+    def _decline(self, number: int, reason: str, client: str = "") -> list[Instruction]:
         """Report to the node above that this client, or `client` below it, will send no update in the round."""
         declined = Declined(job=self._job.name, client=client or self._ports.name, round=number, message=reason[:MAX_REASON_CHARS])
-        return self._ports.up_control(declined, at_s)
+        return self._ports.up_control(declined)

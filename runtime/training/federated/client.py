@@ -86,7 +86,7 @@ class FederatedClient(RoleBase):
         self._last_round = number
         self._join_at_s = at_s + REJOIN_S
         if result.header is None:
-            return self._decline(number, result.error, at_s)
+            return self._decline(number, result.error)
         return self._contribute(result, at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:

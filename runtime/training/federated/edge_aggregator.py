@@ -221,4 +221,4 @@ class EdgeAggregator(RoleBase):
     def _give_up(self, outer: Round, reason: str, at_s: float) -> list[Instruction]:
         self._last_round = outer.round
         self._join_at_s = at_s + REJOIN_S
-        return self._decline(outer.round, reason, at_s)
+        return self._decline(outer.round, reason)

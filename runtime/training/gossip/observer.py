@@ -65,7 +65,7 @@ class GossipObserver(RoleBase):
             case Gossip(target=target) if target in self._peers:
                 ack = self._ports.acknowledge(event)
                 self._round_states_bytes += event.num_bytes
-                return [*ack, self._send(target, event.message, event.payload, event.at_s)]
+                return [*ack, self._send(target, event.message, event.payload)]
             case PeerState(client=client) if client in self._names:
                 return self._on_state(event, event.message)
             case _:
@@ -112,7 +112,7 @@ class GossipObserver(RoleBase):
         if at_s < timer.due_at_s:
             return []
         timer.send_again(at_s)
-        return [self._hand_out(name, at_s)]
+        return [self._hand_out(name)]
 
     def _begin(self, at_s: float) -> list[Instruction]:
         quorum = math.ceil(self._job.quorum_fraction * len(self._names))
@@ -123,9 +123,9 @@ class GossipObserver(RoleBase):
     def _begin_with(self, name: str, at_s: float) -> Instruction:
         self._timers[name] = RetransmissionTimer(AGAIN_S)
         self._timers[name].send(at_s)
-        return self._hand_out(name, at_s)
+        return self._hand_out(name)
 
-    def _hand_out(self, name: str, at_s: float) -> Instruction:
+    def _hand_out(self, name: str) -> Instruction:
         weights = self._start
         number = 0
         alone = self._job.architecture == "local"
@@ -140,11 +140,11 @@ class GossipObserver(RoleBase):
             tau=self._job.tau.tau,
             reply_within_s=self._job.round_deadline_s,
         )
-        return self._send(name, message, Payload() if alone else pack([weights]), at_s)
+        return self._send(name, message, Payload() if alone else pack([weights]))
 
-    def _send(self, name: str, message: Round | Gossip, payload: Payload, at_s: float) -> Instruction:
+    def _send(self, name: str, message: Round | Gossip, payload: Payload) -> Instruction:
         """Send a message to a peer, and count its bytes if it has weights."""
-        sent = self._ports.down(self._peers[name], message, payload, at_s)
+        sent = self._ports.down(self._peers[name], message, payload)
         self._sent_bytes += sent.num_bytes if payload.frames else 0
         return sent.send
 

@@ -46,7 +46,7 @@ class SecureClientRole(FederatedClient):
             return super().on_done(result, at_s)
         is_current = self._round is not None and self._round.round == result.round
         if result.message is not None:
-            return self._ports.up_control(result.message, at_s) if is_current or isinstance(result.message, Revealed) else []
+            return self._ports.up_control(result.message) if is_current or isinstance(result.message, Revealed) else []
         return self._leave(result.round, result.error, at_s) if is_current else []
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
@@ -61,4 +61,4 @@ class SecureClientRole(FederatedClient):
         self._last_round = number
         self._round = None
         self._join_at_s = at_s + REJOIN_S
-        return self._decline(number, reason, at_s)
+        return self._decline(number, reason)

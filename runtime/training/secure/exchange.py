@@ -134,9 +134,7 @@ class MaskExchange:
         self._since_s = at_s
         self.deadline_at_s = at_s + self._job.step_deadline_s
         numbers = tuple(self._numbers[name] for name in survivors)
-        return [
-            self._send(name, Survivors(job=self._job.name, client=name, round=self._round, numbers=numbers), at_s) for name in survivors
-        ]
+        return [self._send(name, Survivors(job=self._job.name, client=name, round=self._round, numbers=numbers)) for name in survivors]
 
     # ------------------------------------------------------------ steps
 
@@ -181,7 +179,7 @@ class MaskExchange:
         self.phase = "shares"
         self.deadline_at_s = at_s + self._job.step_deadline_s
         book = {self._numbers[name]: pair for name, pair in self._keys.items()}
-        return [self._send(name, KeyBook(job=self._job.name, client=name, round=self._round, keys=book), at_s) for name in self._keys]
+        return [self._send(name, KeyBook(job=self._job.name, client=name, round=self._round, keys=book)) for name in self._keys]
 
     def _after_shares(self, at_s: float) -> list[Instruction]:
         if len(self._shares) < self._threshold:
@@ -192,7 +190,7 @@ class MaskExchange:
         out = []
         for name in self._shares:
             sealed = {self._numbers[other]: boxes[self._numbers[name]] for other, boxes in self._shares.items() if other != name}
-            out.append(self._send(name, SealedShares(job=self._job.name, client=name, round=self._round, sealed=sealed), at_s))
+            out.append(self._send(name, SealedShares(job=self._job.name, client=name, round=self._round, sealed=sealed)))
         return out
 
     def _lose(self, loss: Loss) -> list[Instruction]:
@@ -201,7 +199,7 @@ class MaskExchange:
         self.deadline_at_s = math.inf
         return []
 
-    def _send(self, client: str, message: Message, at_s: float) -> Instruction:
-        send = self._ports.down_control(self._peer_of(client), message, at_s)
+    def _send(self, client: str, message: Message) -> Instruction:
+        send = self._ports.down_control(self._peer_of(client), message)
         self._down_bytes += num_bytes(send.frames)
         return send

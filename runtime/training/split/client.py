@@ -175,7 +175,7 @@ class SplitClient(RoleBase):
     def _give_up(self, current: _ClientRound, reason: str, at_s: float) -> list[Instruction]:
         self._current = None
         self._join_at_s = at_s + REJOIN_S
-        return self._decline(current.round, reason, at_s)
+        return self._decline(current.round, reason)
 
     def _metrics(self, current: _ClientRound, at_s: float) -> dict[str, float]:
         """Cost of the round so far, without the last message."""

@@ -153,7 +153,7 @@ class SplitServerRole(RoleBase):
                 session = self._sessions.get(client)
                 if session is not None and session.round.round == event.message.round:
                     del self._sessions[client]
-                return self._ports.up_control(event.message, event.at_s)
+                return self._ports.up_control(event.message)
             case _:
                 return []
 
@@ -163,7 +163,7 @@ class SplitServerRole(RoleBase):
         if not isinstance(result, SplitDone) or session is None or not session.answers(result):
             return []
         if result.answer is None:
-            return self._fail(result.client, result.error, at_s)
+            return self._fail(result.client, result.error)
         session.advance(result, at_s)
         if result.answer == "update":
             return self._finish(result, session, at_s)
@@ -176,7 +176,7 @@ class SplitServerRole(RoleBase):
         out: list[Instruction] = []
         for client in [name for name, session in self._sessions.items() if at_s >= self._silent_at_s(session)]:
             step, leg = self._sessions[client].due
-            out.extend(self._fail(client, f"{client} fell silent before {leg} of step {step}", at_s))
+            out.extend(self._fail(client, f"{client} fell silent before {leg} of step {step}"))
         for client, session in self._sessions.items():
             if at_s >= self._resend_at_s(session):
                 out.extend(self._again(client, session, at_s))
@@ -200,7 +200,7 @@ class SplitServerRole(RoleBase):
         self._clients[join.client] = _Client(
             peer=peer, num_examples=join.num_examples, finished=known.finished if known is not None else -1
         )
-        out = self._ports.up_control(join, at_s)
+        out = self._ports.up_control(join)
         session = self._sessions.get(join.client)
         if session is None:
             return out
@@ -214,7 +214,7 @@ class SplitServerRole(RoleBase):
         client = self._clients.get(message.client)
         if client is None or not client.num_examples:
             unknown = f"{message.client} has not joined at {self._ports.name}, or has no examples"
-            return [*out, *self._decline(message.round, unknown, event.at_s, message.client)]
+            return [*out, *self._decline(message.round, unknown, message.client)]
         session = self._sessions.get(message.client)
         if message.round == (session.round.round if session is not None else client.finished):
             return out  # a repeated message of the current or last round
@@ -231,7 +231,7 @@ class SplitServerRole(RoleBase):
         if client is not None:
             client.peer = event.peer
         if session is None or session.round.round != message.round:
-            return [self._without_session(event.peer, client, message, event.at_s)]
+            return [self._without_session(event.peer, client, message)]
         match session.react(message, event.at_s, event.num_bytes):
             case "compute":
                 if message.leg == "activations" and not self._job.labels_stay and event.payload.frames:
@@ -242,12 +242,12 @@ class SplitServerRole(RoleBase):
             case _:
                 return []
 
-    def _without_session(self, peer: bytes, client: _Client | None, message: SplitStep, at_s: float) -> Instruction:
+    def _without_session(self, peer: bytes, client: _Client | None, message: SplitStep) -> Instruction:
         """Acknowledge a repeated last message; otherwise decline, because one side has restarted."""
         if client is not None and client.finished == message.round and message.leg == "part":
-            return self._done(peer, message.client, message.round, message.step, message.tau, 0.0, at_s)
+            return self._done(peer, message.client, message.round, message.step, message.tau, 0.0)
         return self._decline_down(
-            peer, message.client, message.round, f"{self._ports.name} has no state of this round, it may have restarted", at_s
+            peer, message.client, message.round, f"{self._ports.name} has no state of this round, it may have restarted"
         )
 
     # ------------------------------------------------------------ sending
@@ -276,7 +276,7 @@ class SplitServerRole(RoleBase):
         """Send the last answer, for the first time or again."""
         if session.reply is None:
             return []
-        sent = self._ports.down(self._clients[name].peer, session.reply, session.reply_payload, at_s)
+        sent = self._ports.down(self._clients[name].peer, session.reply, session.reply_payload)
         session.down_bytes += sent.num_bytes
         session.sent_at_s = at_s
         return [sent.send]
@@ -296,12 +296,12 @@ class SplitServerRole(RoleBase):
         message = Contribution(request_id=0, job=self._job.name, header=header, compressor=self._job.compressor, parameters=done.parameters)
         sent = self._ports.up(message, done.payload, at_s)
         dwell_s = at_s - session.heard_at_s
-        done_message = self._done(client.peer, name, done.round, done.step, session.round.tau, dwell_s, at_s)
+        done_message = self._done(client.peer, name, done.round, done.step, session.round.tau, dwell_s)
         return [*([sent.send] if sent is not None else []), done_message]  # if unsent, the server counts it as missing
 
-    def _done(self, peer: bytes, name: str, number: int, step: int, tau: int, dwell_s: float, at_s: float) -> Instruction:
+    def _done(self, peer: bytes, name: str, number: int, step: int, tau: int, dwell_s: float) -> Instruction:
         message = SplitStep(request_id=0, job=self._job.name, client=name, round=number, step=step, leg="done", tau=tau, dwell_s=dwell_s)
-        return self._ports.down_control(peer, message, at_s)
+        return self._ports.down_control(peer, message)
 
     def _silent_at_s(self, session: SplitSession) -> float:
         if session.busy:
@@ -311,12 +311,10 @@ class SplitServerRole(RoleBase):
     def _resend_at_s(self, session: SplitSession) -> float:
         return session.sent_at_s + self._job.step_deadline_s if session.waits_for_first_leg else math.inf
 
-    def _fail(self, name: str, reason: str, at_s: float) -> list[Instruction]:
+    def _fail(self, name: str, reason: str) -> list[Instruction]:
         number = self._sessions.pop(name).round.round
-        down = self._decline_down(self._clients[name].peer, name, number, reason, at_s)
-        return [down, *self._decline(number, reason, at_s, name)]
+        down = self._decline_down(self._clients[name].peer, name, number, reason)
+        return [down, *self._decline(number, reason, name)]
 
-    def _decline_down(self, peer: bytes, name: str, number: int, reason: str, at_s: float) -> Instruction:
-        return self._ports.down_control(
-            peer, Declined(job=self._job.name, client=name, round=number, message=reason[:MAX_REASON_CHARS]), at_s
-        )
+    def _decline_down(self, peer: bytes, name: str, number: int, reason: str) -> Instruction:
+        return self._ports.down_control(peer, Declined(job=self._job.name, client=name, round=number, message=reason[:MAX_REASON_CHARS]))

@@ -24,7 +24,7 @@ from tests.agents.bundles import cost_models
 from tests.agents.scenarios import short_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import make_profile
-from tests.envs.simulation.vectorised.test_job_view import BESIDE
+from tests.envs.simulation.compiled.test_job_view import BESIDE
 
 
 def scenario() -> Scenario:

@@ -15,7 +15,7 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.messages import Decision
 from tests.agents.bundles import cost_models

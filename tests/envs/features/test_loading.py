@@ -12,7 +12,7 @@ from drlctl.envs.features.loading import LOADING_FIELDS
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import Decision
 from tests.envs.observations import to_observation

@@ -23,7 +23,7 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.jobs import measured
-from tests.envs.simulation.vectorised.test_job import JOB
+from tests.envs.simulation.compiled.test_job import JOB
 
 pytestmark = pytest.mark.live
 

@@ -13,7 +13,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig

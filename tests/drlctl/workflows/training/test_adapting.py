@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
 from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded

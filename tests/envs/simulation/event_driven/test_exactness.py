@@ -13,7 +13,7 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.objective import cost
 from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
 from drlctl.envs.scenario import Scenario, Techniques
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -22,9 +22,9 @@ from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, with_difficulty, with_files
 from tests.envs.simulation.event_driven.episodes import run_episode, with_free_results, without_overheads
-from tests.envs.simulation.vectorised.test_job import JOB, LONG, SHORT, constant, varying
-from tests.envs.simulation.vectorised.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
-from tests.envs.simulation.vectorised.test_simulator import run_episode as run_vectorised
+from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
+from tests.envs.simulation.compiled.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
+from tests.envs.simulation.compiled.test_simulator import run_episode as run_vectorised
 
 pytestmark = pytest.mark.slow
 

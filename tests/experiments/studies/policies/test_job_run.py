@@ -28,7 +28,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.jobs import with_job
 from tests.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
-from tests.envs.simulation.vectorised.test_job_view import BESIDE
+from tests.envs.simulation.compiled.test_job_view import BESIDE
 from tests.experiments.worlds import EDGE, Fixed, QueueSystem, toy_scenario
 
 SEEDS, NUM_REQUESTS, WORTH = (1001, 1002), 120, 3.0

@@ -15,8 +15,8 @@ from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.vectorised.job_view import JobObserver
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.job_view import JobObserver
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Outcome
@@ -25,7 +25,7 @@ from tests.envs.jobs import with_job
 from tests.envs.observations import job_view
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
-from tests.envs.simulation.vectorised.test_job import JOB
+from tests.envs.simulation.compiled.test_job import JOB
 
 pytestmark = pytest.mark.slow
 

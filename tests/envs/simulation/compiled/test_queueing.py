@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from drlctl.envs.simulation.vectorised.background import Background
-from drlctl.envs.simulation.vectorised.queueing import Line
+from drlctl.envs.simulation.compiled.background import Background
+from drlctl.envs.simulation.compiled.queueing import Line
 
 
 def one_by_one(arrive: np.ndarray, work: np.ndarray, busy: float, expires: np.ndarray) -> tuple[list[float], list[float]]:

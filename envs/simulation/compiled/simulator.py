@@ -1,6 +1,6 @@
-"""The vectorised simulator: N episodes of one scenario that advance together, by one decision per step.
+"""The compiled simulator: N episodes of one scenario that advance together, by one decision per step.
 
-For the features that it models (envs/simulation/vectorised/network.py), it gives the same latencies as the event-driven simulator.  All
+For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  All
 environments are at the same request index and end together.
 """
 
@@ -15,10 +15,11 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.objective import JobProgress, OwnPrice, job_price
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.vectorised.episode_batch import EndedBatch, EpisodeBatch
-from drlctl.envs.simulation.vectorised.episodes import Pool, RunningEpisodes
-from drlctl.envs.simulation.vectorised.job import JobRun
-from drlctl.envs.simulation.vectorised.setup import Setup
+from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
+from drlctl.envs.simulation.compiled.episodes import Pool
+from drlctl.envs.simulation.compiled.job import JobRun
+from drlctl.envs.simulation.compiled.quantities import EndedBatch
+from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -45,13 +46,14 @@ class SimStep(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VectorSim:
-    """N simulated environments, computed with arrays.
+    """N simulated environments.  It needs numba.
 
     `split`: part of the data set that the inputs are drawn from.
     `decisions`: the decisions of the actions; by default the scenario's catalogue.
     `expected_error`: use expected errors in place of the measured answer to each input.  This reduces the variance of the rewards.
     `pool_size`: see POOL_SIZE.
     `own_price`: the price of requests in place of the scenario's objective.
+    `varied_share`: the share of the episodes with other links and loads than the scenario's (envs/simulation/variation.py).
     Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for decisions that it does not cover.
     """
 
@@ -66,7 +68,9 @@ class VectorSim:
         expected_error: bool = False,
         pool_size: int = POOL_SIZE,
         own_price: OwnPrice | None = None,
+        varied_share: float = 0.0,
     ) -> None:
+        self._varied_share = varied_share
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.workload.num_requests
@@ -88,11 +92,11 @@ class VectorSim:
         more = self._rng.integers(2**32, size=self._pool_size - self.num_envs)
         rows = {seed: row for row, seed in enumerate(dict.fromkeys(first))}  # a search gives many environments the same seed
         if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
-            self._pool = Pool(self._setup, [*rows, *more.tolist()])
+            self._pool = Pool(self._setup, [*rows, *more.tolist()], self._varied_share)
             self._drawn = first
         own = np.array([rows[seed] for seed in first])
         self._tau = tau
-        self._batch.start(RunningEpisodes(self._pool, own, own), tau)
+        self._batch.start(self._pool, own, own, tau)
         return self._batch.observe()
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
@@ -108,7 +112,8 @@ class VectorSim:
         loss_drop = np.zeros(self.num_envs) if self.job is None else self.job.take_loss_drop()
         job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
         if over:
-            self._batch.start(RunningEpisodes(self._pool, *self._rng.integers(self._pool.num, size=(2, self.num_envs))), self._tau)
+            workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))
+            self._batch.start(self._pool, workloads, links, self._tau)
         return SimStep(
             raw=self._batch.observe(),
             reward=job_reward - np.bincount(ended.env, ended.cost, self.num_envs),
@@ -123,7 +128,7 @@ class VectorSim:
         traits = self.cost_model.job
         if job is None or traits is None:
             raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
-        due = job.observe(self.at_s)[JOB_ROW["tau_due"]] > 0
+        due = job.observed[JOB_ROW["tau_due"]] > 0
         job.decide(np.array(traits.taus)[np.asarray(rows, dtype=np.int64)], due, self.at_s)
 
     @property

@@ -6,6 +6,7 @@ Every tier has its own manifest with the times that were profiled on it.  So sim
 from __future__ import annotations
 
 import hashlib
+import math
 
 import numpy as np
 from msgspec.structs import asdict
@@ -24,8 +25,13 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
     """Variant -> its measurements, for tiers that have only whole runs."""
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
-        """Expected compute seconds on `tier`, from that tier's manifest.  Whole runs count without early exits."""
+        """Expected compute seconds on `tier`, from that tier's manifest.  Whole runs count without early exits.
+
+        It is infinite if a table has no such measurement.
+        """
         info = self.profiled[decision.variant]
+        if not info.can_run(decision.cuts, self.end(decision)):
+            return math.inf
         return (
             info.compute_s(tier, *self.stage_range(decision, tier)) if tier in info.runs else self.of_tier[tier].expected_s(decision, tier)
         )

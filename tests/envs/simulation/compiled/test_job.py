@@ -11,7 +11,7 @@ import pytest
 from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob, training_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from drlctl.envs.simulation.vectorised.links import ConstantPace, TracePace, draw_pace
+from drlctl.envs.simulation.compiled.links import ConstantPace, TracePace, draw_pace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, draw_trace
 from drlctl.runtime.transport.links import RateTrace
 

@@ -35,11 +35,7 @@ class JobObserver:
         self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift])
 
     def observe(self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray) -> np.ndarray:
-        """The view at `now_s`, [10, N].  `steps_left`: local steps of the latest round that are not complete.
-
-        `steps_left` is computed up to the time at which the last request joined the device's queue.  If that is after `now_s`, the number
-        of complete steps is slightly too high.
-        """
+        """The view at `now_s`, [10, N].  `steps_left`: local steps of the latest round that are not complete."""
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present, self._before)
         done = np.maximum(np.floor(known[_TAU] - np.where(landed, steps_left, 0.0) + 1e-6), 0.0)

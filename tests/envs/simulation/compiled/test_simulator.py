@@ -13,8 +13,8 @@ from drlctl.envs.objective import Objective, cost
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.vectorised.setup import Setup
-from drlctl.envs.simulation.vectorised.simulator import VectorSim
+from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS

@@ -1,0 +1,8 @@
+"""The compiled simulator: an event loop for one device, an edge and a cloud, which numba compiles. It runs N environments in turn.
+
+    simulator.py --> episode_batch.py --> loop.py --> device.py, servers.py --> hops.py, workers.py --> state.py
+
+From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports numba. TCP, link estimates, heartbeats,
+admission and hedging are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants and batches.
+Nodes expect computations to take their usual time, and here their true time is known.
+"""

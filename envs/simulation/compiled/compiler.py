@@ -1,0 +1,78 @@
+"""Compiles the event loop with numba. That takes up to a minute, once: numba keeps the result beside the code, or in the user's cache."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from types import FunctionType
+from typing import Any, NamedTuple
+
+from drlctl.envs.simulation.compiled import device, events, hops, local_steps, loop, observation, servers, state, workers
+from drlctl.runtime.energy import radio
+from drlctl.runtime.node.device import hedging
+from drlctl.runtime.protocol import admission
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.transport import rate_filter, tcp_model
+
+log = logging.getLogger(__name__)
+
+MODULES = (
+    *(loop, device, servers, observation, local_steps, hops, workers, events, state),
+    *(admission, heartbeat, hedging, link_estimate, radio, rate_filter, tcp_model),
+)
+"""Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
+INLINED = (loop.world_of, hops.rates_of, hops.transfers_of)
+"""numba cannot return their results: a tuple with a record, and parts of arrays."""
+OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
+"""Without counts of references to arrays and checks of divisions, the loop compiles and runs several times as fast."""
+
+
+class CompiledLoop(NamedTuple):
+    """The functions of loop.py with these names."""
+
+    start_all: Callable[..., None]
+    run_all: Callable[..., int]
+    observe_all: Callable[..., None]
+    decide_all: Callable[..., None]
+    take_ended: Callable[..., int]
+    fork_all: Callable[..., None]
+
+
+@cache
+def compiled_loop() -> CompiledLoop:
+    """The functions, each of which is compiled or loaded at its first call. Raises ImportError without numba."""
+    from numba.extending import register_jitable
+
+    for module in MODULES:
+        for _, function in inspect.getmembers(module, inspect.isfunction):
+            if function.__module__ == module.__name__:
+                options = {"inline": "always", "_nrt": True} if function in INLINED else OPTIONS
+                register_jitable(no_cfunc_wrapper=True, **options)(function)
+    digest = _digest()
+    return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
+
+
+def _compile(function: FunctionType, digest: str) -> Any:
+    """numba notices only changes of a function's own file, so the name in its cache has the digest of all the others."""
+    import numba
+
+    named = FunctionType(function.__code__, function.__globals__)
+    named.__qualname__ = f"{function.__name__}_{digest}"
+    try:
+        return numba.njit(cache=True, **OPTIONS)(named)
+    except RuntimeError as exc:
+        log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
+        return numba.njit(**OPTIONS)(named)
+
+
+def _digest() -> str:
+    """Of the code of MODULES, and of the numbers that they import."""
+    digest = hashlib.sha256()
+    for module in MODULES:
+        digest.update(Path(inspect.getfile(module)).read_bytes())
+        digest.update(repr([(name, value) for name, value in vars(module).items() if isinstance(value, int | float)]).encode())
+    return digest.hexdigest()[:12]

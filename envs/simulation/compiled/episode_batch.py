@@ -1,0 +1,160 @@
+"""One episode of the compiled simulator in N environments: observations, decisions, and outcomes."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+
+import numpy as np
+
+from drlctl.envs.objective import OwnPrice, price_terms, sum_of
+from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState, trend_rows
+from drlctl.envs.simulation.compiled import loop
+from drlctl.envs.simulation.compiled.compiler import compiled_loop
+from drlctl.envs.simulation.compiled.episodes import Pool
+from drlctl.envs.simulation.compiled.job import JobRun
+from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
+from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.compiled.state import (
+    Environment,
+    NumberedTransfer,
+    QueuedJob,
+    ScheduledEvent,
+    SimulatedRequest,
+    Worlds,
+    dtype_of,
+)
+from drlctl.runtime.messages import TauSpec, Trends
+from drlctl.runtime.protocol.reports.trends import next_trends
+
+FIRST_SIZE = 16
+"""Of each list.  A list doubles when it is too short."""
+_GROWN = {loop.MORE_REQUESTS: ("requests",), loop.MORE_EVENTS: ("events", "transfers"), loop.MORE_JOBS: ("jobs",)}
+_STATE = Worlds._fields[:5]
+
+
+class EpisodeBatch:
+    """The state of N environments, all at the same request index.  The caller starts every episode."""
+
+    def __init__(self, setup: Setup, num_envs: int, own_price: OwnPrice | None = None) -> None:
+        """`own_price` is used in place of the scenario's objective."""
+        self.setup = setup
+        self.num_envs = num_envs
+        self.num_requests = setup.scenario.workload.num_requests
+        self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
+        """The training job beside the requests."""
+        self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
+        self._forever = np.full(num_envs, np.inf)
+        self._ended = np.empty(num_envs * (setup.constants.max_in_flight + 1), dtype_of(SimulatedRequest))
+        self._ended_envs = np.empty(len(self._ended), np.int64)
+        self._forks: Worlds | None = None
+        self.worlds = Worlds(
+            envs=np.zeros(num_envs, dtype_of(Environment)),
+            requests=np.zeros((num_envs, FIRST_SIZE), dtype_of(SimulatedRequest)),
+            events=np.zeros((num_envs, FIRST_SIZE), dtype_of(ScheduledEvent)),
+            jobs=np.zeros((num_envs, 3, FIRST_SIZE), dtype_of(QueuedJob)),
+            transfers=np.zeros((num_envs, 2, FIRST_SIZE), dtype_of(NumberedTransfer)),
+            rates=np.empty(0),
+            background_s=np.empty(0),
+            backups_s=setup.backups_s,
+        )
+
+    def start(self, pool: Pool, workloads: np.ndarray, links: np.ndarray, tau: TauSpec | None = None) -> None:
+        """Start episodes with empty queues: in environment n the workload of pooled episode `workloads[n]` on the links of `links[n]`.
+
+        `tau` as for VectorSim.reset.
+        """
+        self.index = 0
+        """Index of the observed requests."""
+        self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
+        self._examples = np.ascontiguousarray(pool.examples[workloads].T)
+        self._trends = Trends()
+        self.worlds = self.worlds._replace(envs=pool.envs[links], rates=pool.rates, background_s=pool.background_s)
+        self.worlds.envs["next_background"] = pool.first_background[workloads]
+        if self.job is not None:
+            self.job.start(self.worlds.envs, self._arrival_s[-1], tau)
+        compiled_loop().start_all(self.worlds, self.job is not None)
+        self.worlds = self._run(self.worlds, self.at_s)
+
+    @property
+    def at_s(self) -> np.ndarray:
+        """Arrival times of the observed requests, [N]."""
+        at_s: np.ndarray = self._arrival_s[self.index]
+        return at_s
+
+    @property
+    def over(self) -> bool:
+        """Whether every request has been decided."""
+        return self.index == self.num_requests
+
+    def observe(self) -> RawState:
+        """Let the next requests arrive, and return the devices' observations.  Call it once per request."""
+        setup = self.setup
+        examples = self._examples[self.index]
+        raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
+        of_job = np.empty((2, self.num_envs))
+        compiled_loop().observe_all(self.worlds, setup.more_bytes[examples], raw.matrix, of_job)
+        gap_s = self.at_s - self._arrival_s[self.index - 1] if self.index else setup.constants.deadline_s
+        self._trends = next_trends(self._trends, gap_s, raw.uplink_rate_bytes_per_s, raw.edge_backlog_s, raw.neighbours_load)
+        raw.matrix[TREND_ROWS] = np.broadcast_arrays(*trend_rows(self._trends)) if self.index == 0 else trend_rows(self._trends)
+        raw.difficulty = setup.difficulty[:, examples] if setup.difficulty is not None else None
+        raw.file_bytes = setup.file_bytes[examples] if setup.file_bytes is not None else None
+        raw.job = self.job.observe(self.at_s, *of_job) if self.job is not None else None
+        return raw
+
+    def decide(self, actions: np.ndarray) -> EndedBatch:
+        """Execute actions, and simulate up to the arrival of the next requests, or to the end of all after the last ones."""
+        setup = self.setup
+        compiled_loop().decide_all(self.worlds, setup.answers.exit_paths(actions, self._examples[self.index]), *setup.demands)
+        self.index += 1
+        self.worlds = self._run(self.worlds, self._forever if self.over else self.at_s)
+        return self._take_ended(self.worlds)
+
+    def pending_cost(self) -> np.ndarray:
+        """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
+        worlds = self.worlds
+        forks = self._forks
+        if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in _STATE):
+            forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in _STATE})
+        forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
+        compiled_loop().fork_all(worlds, forks, self.index)
+        ended = self._take_ended(self._run(forks, self._forever))
+        return np.bincount(ended.env, ended.cost, self.num_envs)
+
+    def copy(self) -> EpisodeBatch:
+        """Environments in the same state, which go on by themselves.  They must have no training job."""
+        assert self.job is None, "the rounds of a job are not copied"
+        other = copy.copy(self)
+        other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in _STATE})
+        return other
+
+    def _run(self, worlds: Worlds, arrival_s: np.ndarray) -> Worlds:
+        """Simulate until these arrivals.  The result has longer lists if that was needed."""
+        while reasons := compiled_loop().run_all(worlds, arrival_s):
+            # a ring keeps all its entries in place if it is repeated
+            names = [name for reason, names in _GROWN.items() if reasons & reason for name in names]
+            worlds = worlds._replace(**{name: np.concatenate([getattr(worlds, name)] * 2, axis=-1) for name in names})
+            if reasons & loop.AGGREGATED and self.job is not None:
+                self.job.begin_next(worlds.envs)
+        return worlds
+
+    def _take_ended(self, worlds: Worlds) -> EndedBatch:
+        num = compiled_loop().take_ended(worlds, self._ended, self._ended_envs)
+        ended = _copied(self._ended[:num])
+        envs = self._ended_envs[:num].copy()
+        quantities = EndedQuantities(self.setup, ended, self._examples[ended["number"], envs])
+        terms = self._price(quantities)
+        return EndedBatch(
+            env=envs,
+            request=ended["number"],
+            cost=sum_of(terms, quantities),
+            terms=terms,
+            latency_s=ended["duration_s"],
+            answered=ended["is_answered"],
+            quantities=quantities,
+        )
+
+
+def _copied(records: np.ndarray) -> np.ndarray:
+    """A copy as bytes, because numpy copies records field by field."""
+    return records.view(np.uint8).copy().view(records.dtype)

@@ -1,0 +1,226 @@
+"""The messages on a hop, and what its lower node learns from them, as in runtime/protocol/peers/connection.py."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from drlctl.envs.simulation.compiled.events import schedule
+from drlctl.envs.simulation.compiled.state import (
+    NO_REQUEST,
+    PING,
+    PROBE,
+    RESULT,
+    UPLINK,
+    WORK,
+    AboveReport,
+    Direction,
+    Hop,
+    NumberedTransfer,
+    QueueReport,
+    ScheduledEvent,
+    SimulatedRequest,
+    World,
+)
+from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
+from drlctl.runtime.transport import tcp_model
+
+
+def rates_of(world: World, direction: Direction) -> Sequence[float]:
+    """The rates of one direction of a hop."""
+    return world.rates[direction.first_rate : direction.first_rate + direction.num_rates]
+
+
+def transfers_of(world: World, index: int) -> Sequence[NumberedTransfer]:
+    """The payloads on a hop that are not acknowledged."""
+    return world.transfers[index][: world.env.hops[index].num_transfers]
+
+
+def payload_arrives_at_s(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
+    """Queue a payload, and return when it arrives."""
+    period_s = world.env.hops[UPLINK].heartbeat.period_s
+    return tcp_model.send_payload(direction.line, direction.trace, rates_of(world, direction), float(num_bytes), request, period_s, at_s)
+
+
+# ---------------------------------------------------------------- up
+
+
+def expect_ack(world: World, index: int, num_bytes: int) -> int:
+    """Note a payload that is sent up now, and return its number."""
+    now_s = world.env.now_s
+    hop = world.env.hops[index]
+    transfer = world.transfers[index][hop.num_transfers]
+    transfer.due_at_s = now_s + link_estimate.until_acknowledged_s(hop.estimate, transfers_of(world, index), num_bytes, now_s)
+    transfer.num_bytes = num_bytes
+    transfer.sent_at_s = now_s
+    transfer.number = hop.num_sent
+    hop.num_transfers += 1
+    hop.num_sent += 1
+    return transfer.number
+
+
+def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
+    """Send a payload to the upper node of a hop."""
+    hop = world.env.hops[index]
+    number = expect_ack(world, index, num_bytes)
+    event = schedule(world, kind, index, request, payload_arrives_at_s(world, hop.up, num_bytes, request, world.env.now_s + hop.overhead_s))
+    event.transfer = number
+    return event
+
+
+def bytes_of(request: SimulatedRequest, index: int) -> int:
+    """Size of the request's work on a hop."""
+    return int(request.demand.sent_bytes[index] + 0.5)
+
+
+def time_above_s(hop: Hop, index: int, request: SimulatedRequest) -> float:
+    """Least seconds from the end of sending a request up until its answer is back."""
+    above_s = 2 * hop.estimate.delay_s + request.demand.work_s[index + 1]
+    return above_s + 2 * hop.above.wan_delay_s + request.demand.work_s[index + 2] if request.demand.top > index + 1 else above_s
+
+
+def remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
+    """Least seconds that a request needs after its stages on a tier."""
+    if request.demand.top == tier:
+        return 0.0
+    hop = world.env.hops[tier]
+    return link_estimate.least_sending_s(hop.estimate, bytes_of(request, tier), world.env.now_s) + time_above_s(hop, tier, request)
+
+
+def send_work(world: World, index: int, request: SimulatedRequest) -> bool:
+    """Send a request up. False if it would wait too long for the link."""
+    now_s = world.env.now_s
+    estimate = world.env.hops[index].estimate
+    transfers = transfers_of(world, index)
+    expires_at_s = request.expires_at_s[index]
+    slack_s = expires_at_s - now_s - remainder_s(world, index, request)
+    if link_estimate.until_sent_s(estimate, transfers, now_s) > longest_wait_s(slack_s):
+        return False
+    budget_s = link_estimate.budget_s(estimate, transfers, bytes_of(request, index), expires_at_s, now_s)
+    send_up(world, index, WORK, request.number, bytes_of(request, index)).time_s = budget_s
+    request.is_held[index] = True
+    return True
+
+
+def send_probe(world: World, index: int) -> None:
+    """Send a ping with a payload to measure the rate."""
+    send_up(world, index, PROBE, NO_REQUEST, PROBE_WIRE_BYTES)
+
+
+def is_lost(world: World, index: int) -> bool:
+    """At a tick that is due: whether the upper node is lost now."""
+    now_s = world.env.now_s
+    hop = world.env.hops[index]
+    beat = hop.heartbeat
+    is_waiting = beat.is_reachable and not beat.is_resting
+    if is_waiting and tcp_model.is_moving(hop.up.line, hop.up.trace, rates_of(world, hop.up), beat.timeout_s, now_s):
+        heartbeat.on_progress(beat, hop.estimate, now_s)
+    if not heartbeat.is_silent(beat, now_s):
+        return False
+    heartbeat.on_loss(beat, hop.estimate)
+    return True
+
+
+def ping(world: World, index: int) -> int:
+    """At a tick: ping and probe if that is due. Returns the number of messages."""
+    now_s = world.env.now_s
+    hop = world.env.hops[index]
+    beat = hop.heartbeat
+    num_sent = 0
+    if now_s >= beat.next_ping_at_s:
+        heartbeat.on_ping(beat, hop.estimate, now_s)
+        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(hop.up.line, hop.up.trace, rates_of(world, hop.up), now_s))
+        event.time_s = now_s
+        event.was_alone = not hop.num_transfers
+        num_sent = 1
+        if beat.is_reachable and not beat.is_resting and not hop.num_transfers and link_estimate.needs_probe(hop.estimate, now_s):
+            send_probe(world, index)
+            num_sent = 2
+    if not beat.is_reachable:
+        hop.num_transfers = 0
+    return num_sent
+
+
+def restart(world: World, index: int) -> None:
+    """The episode starts: the link is empty, and its rate is measured again."""
+    hop = world.env.hops[index]
+    _clear(hop.up.line)
+    _clear(hop.down.line)
+    link_estimate.forget_rate(hop.estimate)
+    hop.num_transfers = 0
+    hop.pings_from_s = world.env.now_s
+    send_probe(world, index)
+
+
+def _clear(line: tcp_model.Line) -> None:
+    line.free_at_s = line.arrives_at_s = line.overtakes_at_s = line.used_at_s = line.slow_until_s = -math.inf
+
+
+# ---------------------------------------------------------------- down
+
+
+def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
+    """Send a message to the lower node of a hop."""
+    env = world.env
+    hop = env.hops[index]
+    if kind == RESULT:
+        at_s = payload_arrives_at_s(world, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
+    else:
+        at_s = tcp_model.send_past_queue(hop.down.line, hop.down.trace, env.now_s)
+    return schedule(world, kind, index, request, at_s)
+
+
+def heard(hop: Hop, at_s: float) -> None:
+    """A message has arrived from above."""
+    if not hop.heartbeat.is_reachable and hop.pong_at_s > 0:
+        hop.pings_from_s = at_s
+    hop.heartbeat.is_unconfirmed = False
+    heartbeat.on_progress(hop.heartbeat, hop.estimate, at_s)
+
+
+def on_ack(world: World, index: int, number: int) -> None:
+    """The payload with this number has arrived."""
+    hop = world.env.hops[index]
+    transfers = world.transfers[index]
+    for place in range(hop.num_transfers):
+        if transfers[place].number == number:
+            link_estimate.on_ack(hop.estimate, transfers[place], world.env.now_s)
+            hop.num_transfers -= 1
+            for later in range(place, hop.num_transfers):
+                transfers[later] = transfers[later + 1]
+            return
+
+
+def on_report(hop: Hop, event: ScheduledEvent, is_pong: bool) -> None:
+    """Keep what an Ack or a Pong tells."""
+    copy_queue(event.queue, hop.queue)
+    hop.queue_at_s = event.at_s
+    if not is_pong:
+        return
+    hop.pong_at_s = event.at_s
+    _copy_above(event.above, hop.above)
+    if event.transfer < 0 and event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
+        link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
+
+
+def copy_queue(source: QueueReport, target: QueueReport) -> None:
+    """Copy a report."""
+    target.backlog_s = source.backlog_s
+    target.num_waiting = source.num_waiting
+
+
+def _copy_above(source: AboveReport, target: AboveReport) -> None:
+    copy_queue(source.cloud, target.cloud)
+    target.reaches_cloud = source.reaches_cloud
+    target.others_load = source.others_load
+    target.cloud_age_s = source.cloud_age_s
+    target.wan_bytes_per_s = source.wan_bytes_per_s
+    target.wan_delay_s = source.wan_delay_s
+    target.wan_age_s = source.wan_age_s
+
+
+def report_age_s(hop: Hop, received_at_s: float, at_s: float) -> float:
+    """The age of a report of the hop's upper node."""
+    return at_s - received_at_s + hop.estimate.delay_s

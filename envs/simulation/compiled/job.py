@@ -1,0 +1,54 @@
+"""The training job of N environments: the progress of its rounds, whose times come from the event loop (local_steps.py)."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.envs.cost.training_job import TrainingJob
+from drlctl.envs.simulation.compiled.job_view import JobObserver
+from drlctl.envs.simulation.job_rounds import JobRounds
+from drlctl.runtime.messages import TauSpec
+
+
+class JobRun(JobRounds):
+    """The rounds, and the devices' view of them."""
+
+    def __init__(self, job: TrainingJob, num_envs: int) -> None:
+        super().__init__(job, num_envs)
+        self._job_view = JobObserver(num_envs)
+        self.observed = np.empty(0)
+        """The result of the last `observe`."""
+
+    def start(self, envs: np.ndarray, last_s: np.ndarray, tau: TauSpec | None) -> None:
+        """Start the job in the records `envs` [N], with the weights on the device at time 0.  It ends at `last_s` [N].
+
+        `tau` as for JobRounds.
+        """
+        self.restart(tau)
+        steps = envs["steps"]
+        steps["up_bytes"] = round(self.up_bytes)
+        steps["down_bytes"] = round(self.job.down_bytes)
+        steps["aggregation_s"] = self.job.aggregation_s
+        steps["last_s"] = envs["zero_s"] + last_s
+        steps["work_s"] = self.work_s(np.arange(self.num_envs))
+        self._job_view.start(self.tau_now, self.loss)
+
+    def begin_next(self, envs: np.ndarray) -> None:
+        """Begin the next round in those of the records `envs` [N] that wait for it."""
+        steps = envs["steps"]
+        which = steps["is_aggregated"].nonzero()[0]
+        zero_s = envs["zero_s"][which]
+        drift = self.aggregate(which, envs["now_s"][which] - zero_s)
+        steps["is_aggregated"][which] = False
+        steps["work_s"][which] = self.work_s(which)
+        self._job_view.begin(which, steps["lands_at_s"][which] - zero_s, self.tau_now[which], self.loss[which], drift)
+
+    def decide(self, taus: np.ndarray, which: np.ndarray, now_s: np.ndarray) -> None:
+        """Apply the taus of decisions at `now_s` [N] in the environments `which`.  See `set_tau`."""
+        self.set_tau(taus, which)
+        self._job_view.decided(now_s, which)
+
+    def observe(self, now_s: np.ndarray, left_s: np.ndarray, outstanding_bytes: np.ndarray) -> np.ndarray:
+        """The devices' view of the job, with the rows JOB_ROWS, [10, N].  `left_s`: duration of the local steps that are left."""
+        self.observed = self._job_view.observe(now_s, left_s / self.job.step_s, outstanding_bytes)
+        return self.observed

@@ -1,0 +1,46 @@
+"""The rounds of a training job on the device, as in envs/simulation/event_driven/job.py.
+
+    weights arrive --> tau local steps --> update on the uplink --> aggregation --> weights to the device
+
+Requests interrupt local steps, as on the nodes (runtime/training/worker.py), so local steps never delay requests on the device. The update
+waits on the uplink like any payload. The weights and the answers of requests do not delay each other. The job ends with the last arrival.
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.envs.simulation.compiled import hops, workers
+from drlctl.envs.simulation.compiled.events import schedule
+from drlctl.envs.simulation.compiled.state import AGGREGATION, DEVICE, NO_REQUEST, UPDATE_ACK, UPLINK, WEIGHTS, Environment, World
+
+
+def on_weights(env: Environment) -> None:
+    """Begin a round."""
+    busy_until_s = env.workers[DEVICE].done_at_s
+    env.steps.has_begun = True
+    workers.resume_steps(env, env.steps.work_s, busy_until_s if busy_until_s < math.inf else env.now_s)
+
+
+def on_steps_done(world: World) -> None:
+    """Send the update."""
+    env = world.env
+    steps = env.steps
+    steps.done_at_s = math.inf
+    steps.left_s = 0.0
+    if env.now_s <= steps.last_s:
+        uplink = env.hops[UPLINK]
+        steps.transfer = hops.expect_ack(world, UPLINK, steps.up_bytes)
+        arrives_at_s = hops.payload_arrives_at_s(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
+        schedule(world, UPDATE_ACK, UPLINK, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
+        schedule(world, AGGREGATION, UPLINK, NO_REQUEST, arrives_at_s + steps.aggregation_s)
+
+
+def on_aggregation(world: World) -> None:
+    """Send the new weights, and stop the loop, so that its caller computes the next round."""
+    env = world.env
+    steps = env.steps
+    if env.now_s <= steps.last_s:
+        steps.is_aggregated = True
+        steps.lands_at_s = hops.payload_arrives_at_s(world, steps.down, steps.down_bytes, NO_REQUEST, env.now_s)
+        schedule(world, WEIGHTS, UPLINK, NO_REQUEST, steps.lands_at_s)

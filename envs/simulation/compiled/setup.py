@@ -1,0 +1,157 @@
+"""Constants of the compiled simulator: the demands of decisions, and measured answers.
+
+Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
+example determine the exit path (`Answers.exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
+backup decisions (runtime/node/device/hedging.py) follow those of the actions.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.envs.cost.exit_paths import right_answers
+from drlctl.envs.cost.input_difficulty import ExitPathErrors
+from drlctl.envs.cost.latency import uses_of
+from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.training_job import training_job
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.state import Constants, Demand, dtype_of
+from drlctl.envs.simulation.manifests import tier_manifests
+from drlctl.envs.simulation.variation import background_job_s
+from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.node.device.hedging import backup_decisions, device_only
+from drlctl.runtime.profiling.profile import Profile
+
+_TIMES = ("device_s", "edge_s", "cloud_s")
+_SIZES = ("uplink_bytes", "wan_bytes")
+
+
+class Setup:
+    """The constants of one scenario, profile, cost model and split."""
+
+    def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
+        self.scenario = scenario
+        self.profile = profile
+        self.job = training_job(scenario, profile)
+        manifest = tier_manifests(profile, split)["device"]
+        self.backups = backup_decisions(manifest)
+        self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
+        runnable = self.backups if self.backups_s.max() < np.inf else ()
+        paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable), split)
+        self.demands = _demands(paths)
+        """[V] each: for a picture file of mean size, and the change for each byte by which it is larger."""
+        self.leakage = np.array(paths.leakage)
+        """[V] leakage of a request whose payload was sent."""
+        self.joules = np.array(paths.joules)
+        """[V] energy from the profile's table; empty if it is modelled."""
+        self.memory_bytes = np.array(paths.memory_bytes)
+        self.answers = Answers(paths, profile, split, expected_error)
+        self.difficulty = profile.predicted_errors(split) if cost_model.difficulty else None
+        """float64 [predicted exits, examples], or None without difficulty prediction."""
+        sizes = np.array(profile.files.num_bytes[split], dtype=np.float64) if profile.files is not None else None
+        self.file_bytes = sizes
+        """float64 [examples]: size of each picture file, or None if inputs are tensors."""
+        self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
+        first_backup = cost_model.num_exit_paths if runnable else 0
+        self.constants = _constants(scenario, profile, split, first_backup, manifest.expected_s(device_only(manifest), "device"))
+
+
+def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: int, device_only_s: float) -> Constants:
+    topology = scenario.topology
+    radio = topology.radio_power
+    files = profile.files
+    difficulty = profile.difficulty if scenario.techniques.difficulty else None
+    fixed_s, per_byte_s = files.decode_s["device"] if files is not None else (0.0, 0.0)
+    return Constants(
+        deadline_s=scenario.workload.deadline_s,
+        base_s=profile.overheads.base_s,
+        look_s=difficulty.look_s if difficulty is not None and difficulty.targets else 0.0,
+        max_in_flight=topology.max_in_flight,
+        max_waiting=max(topology.edge.max_waiting, topology.max_in_flight),
+        idle_after_s=topology.idle_after_s,
+        hedge=topology.hedge,
+        result_bytes=profile.result_bytes,
+        background_s=background_job_s(scenario, profile),
+        device_only_s=device_only_s,
+        first_backup=first_backup,
+        decode_s=fixed_s + per_byte_s * files.mean_bytes(split) if files is not None else 0.0,
+        decode_s_per_byte=per_byte_s,
+        computing_watts=topology.compute_power.above_idle_joules(1.0),
+        sending_watts=radio.base_watts,
+        sending_joules_per_byte=radio.slope_watts_per_byte_per_s,
+        radio_has_memory=radio.radio_states.has_memory,
+        radio=radio.radio_states,
+    )
+
+
+def _demands(cost_model: CostModel) -> tuple[np.ndarray, np.ndarray]:
+    uses = {name: flags[:, 0] > 0 for name, flags in uses_of(cost_model).items()}
+    mean, per_byte = np.zeros((2, cost_model.num_exit_paths), dtype_of(Demand))
+    mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]
+    mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])
+    mean["has_stages"] = np.transpose([cost_model.exit_path_cuts[0] > 0, uses["edge"], uses["wan"]])
+    for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
+        mean[field] = np.transpose([getattr(cost_model, name) for name in names])
+        per_byte[field] = np.transpose([cost_model.per_file_byte[name] for name in names])
+    return mean, per_byte
+
+
+class Answers:
+    """The exit path of each example under each decision, and whether its answer is wrong.
+
+    `expected`: use the expected error in place of the measured answer.
+    """
+
+    def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool) -> None:
+        self.num_examples = _num_examples(profile, split)
+        owners = np.array(cost_model.exit_path_decision)
+        exits = np.array(cost_model.exit_path_exit)
+        self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
+        self._several = cost_model.num_exit_paths > cost_model.num_decisions
+        self._step = _steps(cost_model, profile, split, self.num_examples) if self._several else None
+        self._expected = np.array(cost_model.expected_error) if expected else None
+        self._predicted = profile.predicted_errors(split) if expected and cost_model.difficulty else None
+        self._exit_path_errors = ExitPathErrors(cost_model)
+        decisions = cost_model.decisions
+        kinds: dict[tuple[object, ...], int] = {}
+        rows: list[np.ndarray] = []
+        self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
+        for exit_path, (decision, exit) in enumerate(zip((decisions[index] for index in owners), exits.tolist(), strict=True)):
+            lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
+            key = (decision.variant, exit) if lossless else (decision.variant, exit, decision.codec, decision.cuts)
+            if key not in kinds:
+                kinds[key] = len(rows)
+                rows.append(1.0 - right_answers(profile, decision, exit, split))
+            self._start[exit_path] = kinds[key] * self.num_examples
+        self._wrong = np.concatenate(rows)
+
+    def exit_paths(self, actions: np.ndarray, examples: np.ndarray) -> np.ndarray:
+        """The exit path of each request, int64 [N]."""
+        exit_paths: np.ndarray = self._first[actions]
+        if self._step is not None:
+            exit_paths += self._step[actions, examples]
+        return exit_paths
+
+    def wrong(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
+        """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
+        if self._predicted is not None:
+            return self._exit_path_errors.of(exit_paths, self._predicted[:, examples])
+        wrong: np.ndarray = self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
+        return wrong
+
+
+def _num_examples(profile: Profile, split: str) -> int:
+    """Number of examples in the split.  Raises InvalidProfile unless it is the same for every variant and exit."""
+    sizes = {len(bits) for info in profile.variants.values() for bits in info.correct.get(split, ("",))}
+    if len(sizes) != 1 or 0 in sizes:
+        raise InvalidProfile(f"all exits in the profile need equally many examples of split {split!r}, got {sorted(sizes)}")
+    return sizes.pop()
+
+
+def _steps(cost_model: CostModel, profile: Profile, split: str, num_examples: int) -> np.ndarray:
+    """uint8 [D, examples]: index of each example's exit path among those of the decision."""
+    steps = np.zeros((cost_model.num_decisions, num_examples), dtype=np.uint8)
+    for index, decision in enumerate(cost_model.decisions):
+        if decision.early_exit:
+            steps[index] = np.minimum(profile.exits_taken(decision.variant, split), decision.exit)
+    return steps

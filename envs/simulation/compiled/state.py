@@ -1,0 +1,309 @@
+"""The state of a simulated environment. Each class becomes a record in an array, so that a copy of the arrays is a copy of the state.
+
+Tiers are numbered from the device on: 0, 1, 2. Hop 0 is the uplink, and hop 1 is the wan. Times are those of the event-driven simulator.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
+
+import numpy as np
+
+from drlctl.runtime.energy.model import NO_STATES, RadioStates
+from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
+from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
+from drlctl.runtime.transport.tcp_model import Line, RateTrace
+
+DEVICE, EDGE, CLOUD = range(3)
+UPLINK, WAN = range(2)
+NO_REQUEST = -1
+WORK, PING, PROBE, ACK, PONG, RESULT, REFUSAL, LOSS, DECIDED, EXPIRED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(14)
+"""Kinds of events. Those up to LOSS are messages on a hop, and from ACK on they go down. LOSS is the Failure `peer_lost`."""
+
+
+@dataclass(slots=True)
+class Constants:
+    """What the scenario and the profile say."""
+
+    deadline_s: float
+    base_s: float
+    """From an observation to its decision."""
+    look_s: float
+    """From the arrival of a request to its observation."""
+    max_in_flight: int
+    max_waiting: int
+    idle_after_s: float
+    hedge: bool
+    result_bytes: int
+    background_s: float
+    """Duration of a background job."""
+    device_only_s: float
+    first_backup: int
+    """The exit path of the first backup decision. The others follow it."""
+    decode_s: float
+    """On the device, for a picture file of mean size."""
+    decode_s_per_byte: float
+    computing_watts: float
+    sending_watts: float
+    sending_joules_per_byte: float
+    radio_has_memory: bool
+    radio: RadioStates = NO_STATES
+
+
+@dataclass(slots=True)
+class Demand:
+    """What a request needs of each tier and hop."""
+
+    top: int
+    """The tier that answers."""
+    has_job: Annotated[list[bool], 3]
+    """Whether the tier's worker computes or encodes."""
+    has_stages: Annotated[list[bool], 3]
+    work_s: Annotated[list[float], 3]
+    sent_bytes: Annotated[list[float], 2]
+
+
+@dataclass(slots=True)
+class SimulatedRequest:
+    """A request, from its arrival until no node has it."""
+
+    number: int
+    arrival_s: float
+    more_bytes: float
+    """By which its picture file is larger than the mean."""
+    expires_at_s: Annotated[list[float], 3]
+    demand: Demand
+    exit_path: int
+    backup_path: int
+    """The exit path with which the device computes it after all; -1 if it does not."""
+    is_open: bool
+    is_decided: bool
+    """Whether the device has begun to carry out the decision."""
+    is_held: Annotated[list[bool], 2]
+    """Whether the lower node of the hop waits for the answer."""
+    hedge_at_s: float
+    was_sent: bool
+    is_answered: bool
+    is_taken: bool
+    """Whether the caller has its outcome."""
+    duration_s: float
+    """Until its outcome."""
+    busy_s: float
+    """Of the device's processor."""
+    joules: float
+
+
+@dataclass(slots=True)
+class QueuedJob:
+    """A computation that waits."""
+
+    request: int
+    work_s: float
+
+
+@dataclass(slots=True)
+class TierWorker:
+    """The worker of a tier. Its queue is a ring in `World.jobs`."""
+
+    first: int = 0
+    num_waiting: int = 0
+    waiting_s: float = 0.0
+    request: int = NO_REQUEST
+    """Of the running job."""
+    started_at_s: float = 0.0
+    done_at_s: float = math.inf
+
+
+@dataclass(slots=True)
+class QueueReport:
+    """A node's queue, as a report describes it."""
+
+    backlog_s: float = 0.0
+    num_waiting: int = 0
+
+
+@dataclass(slots=True)
+class AboveReport:
+    """What a Pong of the edge tells beside the edge's own queue."""
+
+    reaches_cloud: bool = False
+    cloud: QueueReport = field(default_factory=QueueReport)
+    cloud_age_s: float = 0.0
+    others_load: float = 0.0
+    wan_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
+    wan_delay_s: float = 0.0
+    wan_age_s: float = UNKNOWN_AGE_S
+
+
+@dataclass(slots=True)
+class ScheduledEvent:
+    """A message on its way, or a timer."""
+
+    at_s: float
+    order: int
+    kind: int
+    hop: int
+    request: int
+    transfer: int
+    """The number of the payload that it is or acknowledges; -1 for none."""
+    time_s: float
+    """Of work: its budget. Of a ping and its answer: when the ping was sent."""
+    was_alone: bool
+    queue: QueueReport
+    above: AboveReport
+
+
+@dataclass(slots=True)
+class NumberedTransfer(Transfer):
+    """A payload in `World.transfers`."""
+
+    number: int = 0
+
+
+@dataclass(slots=True)
+class Direction:
+    """One direction of a hop. Its rates are a part of `World.rates`."""
+
+    line: Line
+    trace: RateTrace
+    first_rate: int
+    num_rates: int
+
+
+@dataclass(slots=True)
+class Hop:
+    """A link, and what its lower node knows about it and about the nodes above."""
+
+    up: Direction
+    down: Direction
+    overhead_s: float
+    heartbeat: Heartbeat
+    estimate: LinkEstimate = field(default_factory=LinkEstimate)
+    num_sent: int = 0
+    num_transfers: int = 0
+    pings_from_s: float = 0.0
+    """Earlier pings count no more."""
+    queue: QueueReport = field(default_factory=QueueReport)
+    queue_at_s: float = 0.0
+    """When that report arrived."""
+    above: AboveReport = field(default_factory=AboveReport)
+    pong_at_s: float = 0.0
+
+
+@dataclass(slots=True)
+class LocalSteps:
+    """The device's part of a training job."""
+
+    down: Direction
+    """The weights have a line of their own."""
+    up_bytes: int = 0
+    down_bytes: int = 0
+    aggregation_s: float = 0.0
+    has_begun: bool = False
+    last_s: float = -math.inf
+    """The job ends then."""
+    work_s: float = 0.0
+    """Of the next round."""
+    left_s: float = 0.0
+    """Of this round, at `resumes_at_s`."""
+    resumes_at_s: float = 0.0
+    done_at_s: float = math.inf
+    transfer: int = -1
+    """Of the last update."""
+    is_aggregated: bool = False
+    """Whether the loop waits for the caller to set `work_s`."""
+    lands_at_s: float = 0.0
+
+
+@dataclass(slots=True)
+class Environment:
+    """All of an environment that has a fixed size."""
+
+    constants: Constants
+    zero_s: float
+    hops: Annotated[list[Hop], 2]
+    steps: LocalSteps
+    workers: Annotated[list[TierWorker], 3] = field(default_factory=lambda: [TierWorker(), TierWorker(), TierWorker()])
+    now_s: float = 0.0
+    num_events: int = 0
+    num_scheduled: int = 0
+
+    num_arrived: int = 0
+    num_open: int = 0
+    first_open: int = 0
+    first_untaken: int = 0
+    first_kept: int = 0
+    """No node has an earlier request, so its place in the ring is free."""
+    next_hedge_at_s: float = math.inf
+    retries: float = 0.0
+    arrivals_per_s: float = 0.0
+    arrived_at_s: float = -math.inf
+    used_at_s: float = math.inf
+    radio_free_at_s: float = -math.inf
+    heartbeat_joules: float = 0.0
+
+    next_background: int = 0
+    """Index into `World.background_s`, where each episode ends with an infinite time."""
+    offered_s: float = 0.0
+    """Background work since `counted_at_s`."""
+    counted_at_s: float = -math.inf
+    others_load: float = 0.0
+
+
+class World(NamedTuple):
+    """One environment with its lists and tables."""
+
+    env: Environment
+    requests: list[SimulatedRequest]
+    """A ring, by number."""
+    events: list[ScheduledEvent]
+    """A binary heap from index 1 on. Index 0 has the event that is being handled."""
+    jobs: list[list[QueuedJob]]
+    transfers: list[list[NumberedTransfer]]
+    """By hop, the oldest first."""
+    rates: Sequence[float]
+    background_s: Sequence[float]
+    backups_s: Sequence[float]
+
+
+class Worlds(NamedTuple):
+    """The same for N environments. The first five are arrays of records, [N, ...], whose last size is a power of two."""
+
+    envs: Any
+    requests: Any
+    events: Any
+    jobs: Any
+    transfers: Any
+    rates: Any
+    background_s: Any
+    backups_s: Any
+
+
+@cache
+def dtype_of(kind: Any) -> np.dtype[Any]:
+    """The record of a class with annotated fields."""
+    if get_origin(kind) is Annotated:
+        inner, size = get_args(kind)[:2]
+        if get_origin(inner) is not list:
+            return dtype_of(inner)
+        (item,) = get_args(inner)
+        return np.dtype((np.uint8 if item is bool else dtype_of(item), size))  # numba has no arrays of bool in records
+    if kind in (bool, int, float):
+        return np.dtype({bool: np.bool_, int: np.int64, float: np.float64}[kind])
+    return np.dtype([(name, dtype_of(hint)) for name, hint in get_type_hints(kind, include_extras=True).items()], align=True)
+
+
+def records(values: Sequence[object]) -> np.ndarray:
+    """An array of records with these objects of one class."""
+    dtype = dtype_of(type(values[0]))
+    return np.array([_plain(value, dtype) for value in values], dtype)
+
+
+def _plain(value: Any, dtype: np.dtype[Any]) -> Any:
+    if dtype.subdtype is not None:
+        return [_plain(each, dtype.base) for each in value]
+    return value if dtype.names is None else tuple([_plain(getattr(value, name), dtype[name]) for name in dtype.names])

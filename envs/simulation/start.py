@@ -1,0 +1,27 @@
+"""The time before a simulated episode: nodes start early enough to know their links, as live nodes do."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from drlctl.envs.system import PREPARE_S
+from drlctl.runtime.topology import Topology
+
+BOOT_S = 1.0
+"""When the first node starts.  It is not 0, because state machines use that time for "never"."""
+_PHASE_SALT = 13
+
+
+def time_zero_s(topology: Topology) -> float:
+    """The time zero of an episode, after several pings."""
+    period_s = topology.telemetry_period_s
+    delays_s = topology.uplink.delay_s + topology.wan.delay_s + topology.neighbour.delay_s
+    return BOOT_S + (math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3) * period_s
+
+
+def first_pings_s(topology: Topology, seed: int) -> list[float]:
+    """When the first device, the edges and each further device send their first ping."""
+    phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(1 + topology.num_devices)
+    return [BOOT_S + phase * topology.telemetry_period_s for phase in phases.tolist()]

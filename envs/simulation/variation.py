@@ -1,0 +1,114 @@
+"""Variations of a scenario, so that one policy learns the links and loads that it will meet, and not only the measured ones.
+
+    uplink, wan    rates from RATE_FACTOR times less to as many times more, often with fades and outages
+                   delays from DELAY_FACTOR times less, up to a round trip as long as the deadline; jitter and loss
+    requests       from LIGHTER times fewer to HEAVIER times more
+    background     from an idle edge to one with more work than it can do
+
+In a varied episode each of the four changes with the probability CHANGED.  envs/cost/model.py has the limits, because a bundle records them.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.cost.model import HEAVIER, RATE_FACTOR, delay_range_s
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import BackgroundConfig, background_decision, mean_rate_per_s
+from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.profiling.profile import LinkProfile, Profile
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate
+
+CHANGED = 0.6
+LIGHTER = 8.0
+MOST_LOSS = 0.03
+MOST_EDGE_LOAD = 1.1
+"""Work of other users, as a share of the edge's capacity."""
+MOST_BACKGROUND = 200
+"""Largest number of background requests for each of the device's.  Simulators keep all of them in memory."""
+IDEAL_LINK = LinkProfile(rate_bytes_per_s=1e12, delay_s=0.0)
+"""Stands for a real link between edges, which profiles do not measure."""
+_SALT = 15
+
+
+def link_in_force(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
+    """The configuration of an emulated link as it is; for a real link, an emulated one with the measured rate and delay."""
+    if config.emulated:
+        return config
+    rate = ConstantRate(bytes_per_s=max(measured.rate_bytes_per_s, FLOOR_BYTES_PER_S))
+    return LinkConfig(rate=rate, down_rate=rate, delay_s=measured.delay_s)
+
+
+def background_job_s(scenario: Scenario, profile: Profile) -> float:
+    """Seconds that a background job occupies the edge.  Raises InvalidProfile if its variant was not profiled."""
+    job = background_decision(scenario.background, profile.model, profile.exit_ends)
+    info = profile.variants.get(job.variant)
+    if info is None:
+        raise InvalidProfile(f"background.variant {job.variant!r} was not profiled; use one of {sorted(profile.variants)}")
+    if not info.can_run(job.cuts, profile.end(job)):
+        return 0.0  # there are no background requests (envs/pairing.py)
+    return info.compute_s("edge", 0, profile.end(job)) + info.head_s["edge"][job.exit]
+
+
+def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
+    """Background requests with the scenario's bursts that take this share of the edge's time; unchanged if the edge cannot run them."""
+    before = scenario.background
+    job_s = background_job_s(scenario, profile)
+    if not job_s:
+        return before
+    shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
+    factor = min(load / job_s, MOST_BACKGROUND * mean_rate_per_s(scenario.workload)) / mean_rate_per_s(shape)
+    return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
+
+
+def episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
+    """The scenario of a seed's episode, with all links emulated.  For the share `varied_share` of all seeds it is a variation."""
+    measured = {"uplink": profile.uplink, "wan": profile.wan, "neighbour": IDEAL_LINK}
+    links = {name: link_in_force(getattr(scenario.topology, name), link) for name, link in measured.items()}
+    if varied_share and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share:
+        load = scenario.workload
+        links |= {name: _varied_link(links[name], load.deadline_s, rng) for name in ("uplink", "wan") if rng.random() < CHANGED}
+        if rng.random() < CHANGED:
+            factor = _between(1 / LIGHTER, HEAVIER, rng)
+            scenario = replace(
+                scenario, workload=replace(load, rate_per_s=factor * load.rate_per_s, burst_rate_per_s=factor * load.burst_rate_per_s)
+            )
+        if rng.random() < CHANGED:
+            scenario = replace(scenario, background=with_edge_load(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
+    return replace(scenario, topology=replace(scenario.topology, **links))
+
+
+def _varied_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) -> LinkConfig:
+    delay_s = _between(*delay_range_s(link.delay_s, deadline_s), rng)
+    return replace(
+        link,
+        rate=_varied_rate(link.rate, deadline_s, rng),
+        delay_s=delay_s,
+        jitter_s=delay_s * rng.uniform(0, 0.5),
+        loss=max(0.0, rng.uniform(-2 * MOST_LOSS, MOST_LOSS)),
+    )
+
+
+def _varied_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
+    factor = _between(1 / RATE_FACTOR, RATE_FACTOR, rng)
+    if isinstance(rate, TraceRate):
+        return replace(rate, scale=factor * rate.scale)
+    median = factor * (rate.bytes_per_s if isinstance(rate, ConstantRate) else rate.median_bytes_per_s)
+    if rng.random() < 1 / 3:
+        return replace(rate, bytes_per_s=median) if isinstance(rate, ConstantRate) else replace(rate, median_bytes_per_s=median)
+    return CellularRate(
+        median_bytes_per_s=median,
+        sigma=rng.uniform(0, 1.6),
+        memory_s=deadline_s * _between(2, 80, rng),
+        fade_every_s=deadline_s * _between(15, 200, rng),
+        fade_s=deadline_s * _between(1, 15, rng),
+        fade_factor=_between(1e-4, 1, rng),
+    )
+
+
+def _between(low: float, high: float, rng: np.random.Generator) -> float:
+    return math.exp(rng.uniform(math.log(low), math.log(high)))

@@ -1,0 +1,132 @@
+"""Hedged requests: a device computes a request itself while the answer from above is overdue. The first of the two answers counts.
+
+    sent ............ answer expected ............ the device begins ............ last moment to begin ... deadline
+                                       <- half ->                     <- half ->
+
+So a request is answered in time although an outage begins while it is on the link.
+Source: Dean and Barroso, The tail at scale, Communications of the ACM 56(2), 2013.
+
+The compiled simulator compiles the functions that take only numbers.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping, Sequence
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.task import Task
+
+LEAST_ACCURACY_SHARE = 0.8
+"""A backup is at least this accurate, relative to the best variant."""
+RESERVE = 1.25
+"""Factor on the expected time of the backup, for decoding and for a device that is slower than expected."""
+
+
+def device_only(manifest: Manifest) -> Decision:
+    """The decision for the full model of the first variant on the device."""
+    return _on_device(manifest, "fp32" if "fp32" in manifest.variants else min(manifest.variants), len(manifest.exit_ends) - 1)
+
+
+def backup_decisions(manifest: Manifest) -> tuple[Decision, ...]:
+    """Variants and exits on the device, from the most accurate to the fastest. Without measured accuracies it is only `device_only`."""
+    accuracies = {
+        _on_device(manifest, name, exit): accuracy
+        for name, info in sorted(manifest.variants.items())
+        for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
+    }
+    times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
+    backups: list[Decision] = []
+    for each in sorted(times_s, key=lambda each: (-accuracies[each], times_s[each])):
+        if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
+            backups.append(each)
+    return tuple(backups) or (device_only(manifest),)
+
+
+def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
+    """Index of the first backup that leaves half of the time, since other requests may be overdue too; else that of the fastest."""
+    for index in range(len(times_s)):
+        if wait_s + times_s[index] <= left_s / 2:
+            return index
+    return len(times_s) - 1
+
+
+def _on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
+    end = manifest.exit_ends[exit]
+    return Decision(model=manifest.model, variant=variant, cuts=(end, end), exit=exit)
+
+
+def hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> float:
+    """When the device begins; infinite if even the fastest backup would have to begin before the answer is overdue."""
+    latest_s = expires_at_s - RESERVE * backup_s
+    return (expected_at_s + latest_s) / 2 if expected_at_s < latest_s else math.inf
+
+
+def may_begin(wait_s: float, backup_s: float, left_s: float) -> bool:
+    """Whether the backup would be in time after this wait."""
+    return wait_s <= longest_wait_s(left_s - RESERVE * backup_s)
+
+
+class Hedging:
+    """Watches the answers of the device's unfinished `requests`."""
+
+    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest]) -> None:
+        self._node = node
+        self._requests = requests
+        self._backups: dict[str, tuple[Decision, ...]] = {}
+        self.next_tick_at_s = math.inf
+        """No answer is overdue before this."""
+
+    def backup(self, task: Task, at_s: float) -> Decision:
+        """The decision with which the device computes a request that should have been answered from above."""
+        wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
+        return self._backups_of(task.model)[choose_backup(self._times_s(task.model), wait_s, task.expires_at_s - at_s)]
+
+    def _backups_of(self, model: str) -> tuple[Decision, ...]:
+        if model not in self._backups:
+            self._backups[model] = backup_decisions(self._node.models.find(model))
+        return self._backups[model]
+
+    def _times_s(self, model: str) -> list[float]:
+        scheduler = self._node.scheduler
+        return [scheduler.pace.last * scheduler.expected_s(decision) for decision in self._backups_of(model)]
+
+    def sent(self, request: DeviceRequest, at_s: float) -> None:
+        """The request's work is on the uplink. A request whose client has decided it is left alone."""
+        task = request.task
+        up = self._node.peers.up
+        if request.submit.decision is not None or up is None or task.decision is None:
+            return
+        backlogs_s = zip(up.backlogs_s, request.computes_on[1:], strict=False)
+        wait_s = up.wait_s(at_s) + sum(backlog_s for backlog_s, computes in backlogs_s if computes)
+        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.decision)
+        request.hedge_at_s = hedge_at_s(expected_at_s, self._times_s(task.model)[-1], task.expires_at_s)
+        self.next_tick_at_s = min(self.next_tick_at_s, request.hedge_at_s)
+
+    def take_overdue(self, at_s: float) -> DeviceRequest | None:
+        """The next request that the device should compute now. A copy of it, `request.overdue`, goes on waiting for the answer."""
+        while self.next_tick_at_s <= at_s:
+            request = min(self._requests.values(), key=lambda each: each.hedge_at_s, default=None)
+            self.next_tick_at_s = request.hedge_at_s if request is not None else math.inf
+            if request is None or self.next_tick_at_s > at_s:
+                break
+            request.hedge_at_s = math.inf
+            task = request.task
+            wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
+            if task.state == "above" and may_begin(wait_s, self._times_s(task.model)[-1], task.expires_at_s - at_s):
+                self._keep_waiting(request)
+                return request
+        return None
+
+    def _keep_waiting(self, request: DeviceRequest) -> None:
+        request.overdue = waiting = copy.copy(request)
+        waiting.task = copy.copy(request.task)
+        waiting.task.state = "overdue"
+        for peer in self._node.peers.active:
+            if request.task.request_id in peer.held:
+                peer.held[request.task.request_id] = waiting.task

@@ -1,0 +1,181 @@
+"""What the sender knows about a link, from the times of acknowledgements and pings alone. So it is the same on real and emulated links.
+
+The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
+The compiled simulator compiles this module.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from drlctl.runtime.protocol.admission import CURRENT_S
+from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample
+
+PROBE_BYTES = 4096
+"""Size of a payload that measures the rate. The time of one or two packets tells little about it."""
+PROBE_AFTER_S = 5.0
+"""A rate estimate older than this is measured again with a probe, if the link is idle."""
+CONFIRM_AFTER_S = 0.25
+"""The same after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
+UNKNOWN_RATE_BYTES_PER_S = 1e6
+"""Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
+UNKNOWN_AGE_S = 1e3
+DELAY_MEMORY = 0.05
+"""How fast the shortest round trip moves towards longer ones, per ping."""
+JITTER_S = 0.05
+"""A small payload can take this long on a fast link, so that is no reason for a probe."""
+LARGE_LASTS_S = 10.0
+"""A payload that is smaller than a probe counts only if there was no larger one for this long."""
+MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
+"""Weights of a new time. Source: RFC 6298, 2011, section 2."""
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A payload that is not acknowledged yet."""
+
+    num_bytes: int = 0
+    sent_at_s: float = 0.0
+    due_at_s: float = 0.0
+    """When its acknowledgement is expected."""
+
+
+@dataclass(slots=True)
+class LinkEstimate:
+    """The estimates of one link."""
+
+    rate_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
+    measured_at_s: float = -math.inf
+    is_current: bool = False
+    """False while the rate must be measured again: in a new episode, after a pause and after an outage."""
+    has_dropped: bool = False
+    """Whether the last payload took more than twice as long as expected. One lost packet can cause that."""
+    filter: RateFilter = field(default_factory=RateFilter)
+
+    has_pinged: bool = False
+    delay_s: float = 0.0
+    round_trip_s: float = 0.0
+    """Mean of all pings."""
+    deviation_s: float = 0.0
+    """Their mean deviation."""
+
+    acknowledged_at_s: float = -math.inf
+    """When the last payload of any size was acknowledged."""
+    last_bytes: float = 1.0
+    last_s: float = 0.0
+    """Its sending time."""
+    large_at_s: float = -math.inf
+    """When the last payload of at least the size of a probe was acknowledged."""
+    busy_until_s: float = -math.inf
+    """When the acknowledged payloads had left."""
+    late_s: float = 0.0
+    """Mean time by which acknowledgements come later than expected."""
+    late_deviation_s: float = 0.0
+
+
+# ---------------------------------------------------------------- measurements
+
+
+def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
+    """A payload has arrived."""
+    late_s = max(0.0, at_s - transfer.due_at_s)
+    link.late_deviation_s += DEVIATION_SMOOTHING * (abs(late_s - link.late_s) - link.late_deviation_s)
+    link.late_s += MEAN_SMOOTHING * (late_s - link.late_s)
+    left_at_s = at_s - link.filter.round_trip_s
+    sending_s = left_at_s - max(transfer.sent_at_s, link.busy_until_s)
+    link.busy_until_s = max(left_at_s, link.busy_until_s)
+    link.acknowledged_at_s = at_s
+    link.last_bytes = transfer.num_bytes
+    is_large = transfer.num_bytes >= PROBE_BYTES
+    if is_large:
+        link.large_at_s = at_s
+    elif at_s - link.large_at_s < LARGE_LASTS_S:
+        link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
+        link.last_s = max(sending_s, SHORTEST_S)
+        return
+    expected_s = transfer.num_bytes * link.filter.s_per_byte
+    add_sample(link.filter, float(transfer.num_bytes), sending_s, at_s)
+    link.last_s = transfer.num_bytes * link.filter.s_per_byte
+    link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
+    link.rate_bytes_per_s = 1 / link.filter.s_per_byte
+    link.measured_at_s = at_s
+    link.is_current = is_large or link.large_at_s == -math.inf  # else the link has had no gap for a probe
+
+
+def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
+    """A ping was answered. `was_alone`: whether no payload was on the link before it."""
+    round_trip_s = max(round_trip_s, 0.0)
+    if was_alone:
+        add_ping(link.filter, round_trip_s)
+    if not link.has_pinged:
+        link.has_pinged = True
+        link.round_trip_s = round_trip_s
+        link.delay_s = round_trip_s / 2
+    link.delay_s = min(round_trip_s / 2, link.delay_s + DELAY_MEMORY * (round_trip_s / 2 - link.delay_s))
+    link.deviation_s += DEVIATION_SMOOTHING * (abs(round_trip_s - link.round_trip_s) - link.deviation_s)
+    link.round_trip_s += MEAN_SMOOTHING * (round_trip_s - link.round_trip_s)
+
+
+def forget_rate(link: LinkEstimate) -> None:
+    """The link has other rates from now on, so the next sample alone counts."""
+    link.is_current = link.has_dropped = False
+    link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
+    link.late_s = link.late_deviation_s = link.last_s = 0.0
+
+
+def needs_probe(link: LinkEstimate, at_s: float) -> bool:
+    """Whether the rate should be measured again."""
+    return not link.is_current or age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
+
+
+# ---------------------------------------------------------------- expectations
+
+
+def age_s(link: LinkEstimate, at_s: float) -> float:
+    """Time since the last measurement of the rate."""
+    return at_s - link.measured_at_s if link.measured_at_s > -math.inf else UNKNOWN_AGE_S
+
+
+def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
+    """Least seconds to send a payload; 0 without a recent acknowledgement.
+
+    They are those of the last payload if that was smaller, because small ones seem to be slow.
+    """
+    return min(num_bytes / link.last_bytes, 1.0) * link.last_s if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
+
+
+def until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+    """Least seconds until these payloads have left."""
+    free_at_s = link.busy_until_s
+    for transfer in transfers:
+        free_at_s = max(free_at_s, transfer.sent_at_s) + least_sending_s(link, transfer.num_bytes, at_s)
+    return max(0.0, free_at_s - at_s)
+
+
+def until_acknowledged_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float) -> float:
+    """Least seconds until the acknowledgement of a payload that is sent now, behind these."""
+    return until_sent_s(link, transfers, at_s) + least_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
+
+
+def lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
+    """Further seconds for messages there and back, because of jitter and busy hosts: the mean and two mean deviations.
+
+    It is at most half of `left_s`, so that requests are tried. Source: Jacobson, Congestion avoidance and control, SIGCOMM 1988.
+    """
+    return min(link.late_s + 2 * link.late_deviation_s, left_s / 2) if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
+
+
+def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:
+    """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave."""
+    left_s = max(0.0, expires_at_s - at_s - until_acknowledged_s(link, transfers, num_bytes, at_s))
+    return left_s - lag_s(link, left_s, at_s)
+
+
+def overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+    """How late the acknowledgement of the oldest payload is; 0 without payloads."""
+    for oldest in transfers:
+        from_s = max(oldest.sent_at_s + 2 * link.delay_s, link.acknowledged_at_s)
+        return max(0.0, at_s - from_s - oldest.num_bytes / link.rate_bytes_per_s)
+    return 0.0

@@ -1,0 +1,173 @@
+"""A model of one direction of a TCP connection: when a message arrives. Emulated links and both simulators use it.
+
+    queue      messages wait for earlier ones, heartbeats too. The buffer has no limit, and an outage is a rate near zero
+    rate       it follows a trace (link_rates.py)
+    window     a payload that is larger than the congestion window needs further round trips. The window shrinks during a pause
+    loss       it limits the window, and a payload with a lost packet is one to three round trips late. Control messages are not lost
+    delay      each message has the delay and some jitter, but overtakes no other
+
+`python -m benchmarks.tcp` compares the model with Linux. The compiled simulator compiles this module.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from drlctl.runtime.transport.link_rates import GRID_S
+
+PACKET_BYTES = 1448.0
+"""Data in a packet of 1500 bytes, with TCP's timestamps."""
+FIRST_WINDOW_BYTES = 10 * PACKET_BYTES
+"""Source: RFC 6928, 2013, section 2."""
+LEAST_TIMEOUT_S = 0.2
+"""Linux's retransmission timeout is this and a round trip. An unused window halves in each such time. Source: RFC 2861, 2000, section 3."""
+WINDOW_UNDER_LOSS = 1.22
+"""The mean window in packets is this over the root of the loss. Source: Mathis et al., Computer Communication Review 27(3), 1997."""
+TAIL_ROUND_TRIPS = 3.0
+"""Delay by the loss of the last packet, which the sender repeats after two round trips. Source: RFC 8985, 2021, section 7.2."""
+CONTROL_BYTES = 100.0
+"""Assumed size of a message without a payload, such as a heartbeat."""
+_MASK = 0xFFFFFFFF
+
+
+@dataclass(slots=True)
+class RateTrace:
+    """What belongs to the rates of an episode, which are an argument of their own: bytes per second on a grid of GRID_S."""
+
+    zero_s: float = 0.0
+    """The time of the first rate."""
+    total_bytes: float = 0.0
+    """What the link can send until the rates repeat."""
+    early_bytes_per_s: float = 0.0
+    """The rate before time zero."""
+    salt: int = 0
+    """Determines jitter and loss."""
+
+
+@dataclass(slots=True)
+class Line:
+    """One direction of a link, and the state of its connection."""
+
+    delay_s: float = 0.0
+    jitter_s: float = 0.0
+    loss: float = 0.0
+    free_at_s: float = -math.inf
+    """When all queued messages are sent."""
+    arrives_at_s: float = -math.inf
+    """When the last message arrives."""
+    overtakes_at_s: float = -math.inf
+    """The same for the last message that skipped the queue."""
+    window_bytes: float = FIRST_WINDOW_BYTES
+    used_at_s: float = -math.inf
+    """When the last payload was sent."""
+    slow_until_s: float = -math.inf
+    """When the sender learns of the arrival of the last payload that takes longer than the time between two heartbeats."""
+
+
+def sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_s: float) -> float:
+    """When the last of these bytes is sent, if the first is at `start_s`."""
+    at_s = start_s - trace.zero_s
+    if at_s < 0:
+        if num_bytes <= -at_s * trace.early_bytes_per_s:
+            return start_s + num_bytes / trace.early_bytes_per_s
+        num_bytes += at_s * trace.early_bytes_per_s
+        at_s = 0.0
+    if len(rates) == 1:
+        return trace.zero_s + at_s + num_bytes / rates[0]
+    repeats = math.floor(num_bytes / trace.total_bytes)
+    num_bytes -= repeats * trace.total_bytes
+    at_s += repeats * len(rates) * GRID_S
+    cell = int(at_s / GRID_S)
+    while True:
+        rate = rates[cell % len(rates)]
+        room_bytes = ((cell + 1) * GRID_S - at_s) * rate
+        if num_bytes <= room_bytes:
+            return trace.zero_s + at_s + num_bytes / rate
+        num_bytes -= room_bytes
+        cell += 1
+        at_s = cell * GRID_S
+
+
+def rate_at(trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
+    """Bytes per second at this time."""
+    return trace.early_bytes_per_s if at_s < trace.zero_s else rates[int((at_s - trace.zero_s) / GRID_S) % len(rates)]
+
+
+def send_payload(
+    line: Line, trace: RateTrace, rates: Sequence[float], num_bytes: float, number: int, period_s: float, at_s: float
+) -> float:
+    """Queue a payload, and return when it arrives. `period_s`: the time between two heartbeats.
+
+    `number`: that of its request, so that all policies meet the same jitter and loss; negative without one.
+    """
+    round_trip_s = 2 * line.delay_s + line.jitter_s
+    most_bytes = max(WINDOW_UNDER_LOSS / math.sqrt(line.loss), 1.0) * PACKET_BYTES if line.loss > 0 else math.inf
+    round_s = sent_s = max(at_s, line.free_at_s)
+    kept = 0.5 ** (max(0.0, round_s - line.used_at_s) / (LEAST_TIMEOUT_S + round_trip_s))
+    window_bytes = FIRST_WINDOW_BYTES + kept * (line.window_bytes - FIRST_WINDOW_BYTES)
+    left_bytes = num_bytes
+    while left_bytes > 0:
+        part_bytes = min(left_bytes, window_bytes, most_bytes)
+        sent_s = sent_at_s(trace, rates, part_bytes, round_s)
+        round_s = max(sent_s, round_s + round_trip_s)
+        left_bytes -= part_bytes
+        window_bytes = max(window_bytes, 2 * part_bytes)
+    line.window_bytes = window_bytes
+    line.free_at_s = line.used_at_s = sent_s
+    key = 4 * number if number >= 0 else _key_of_time(trace, at_s) + 1
+    late_s = (
+        round_trip_s * _lost_round_trips(line.loss, min(num_bytes, most_bytes), random_fraction(~trace.salt, key)) if line.loss else 0.0
+    )
+    arrives_at_s = _arrive(line, sent_s + late_s + line.jitter_s * random_fraction(trace.salt, key))
+    if arrives_at_s - line.delay_s - at_s > period_s:
+        line.slow_until_s = arrives_at_s + line.delay_s
+    return arrives_at_s
+
+
+def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
+    """Queue a message without a payload, and return when it arrives."""
+    line.free_at_s = sent_at_s(trace, rates, CONTROL_BYTES, max(at_s, line.free_at_s))
+    return _arrive(line, line.free_at_s + line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s)))
+
+
+def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
+    """The same for the way down, where it does not wait.
+
+    On a real link, the kernel shows the receiver that a large answer is arriving. A model at the sender cannot do that.
+    """
+    jitter_s = line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s))
+    line.overtakes_at_s = max(line.overtakes_at_s, at_s + line.delay_s + jitter_s)
+    line.arrives_at_s = max(line.arrives_at_s, line.overtakes_at_s)
+    return line.overtakes_at_s
+
+
+def is_moving(line: Line, trace: RateTrace, rates: Sequence[float], silence_s: float, at_s: float) -> bool:
+    """Whether the sender's kernel would show that a slow payload moves, by at least one packet within `silence_s` (tcp.py)."""
+    return at_s <= line.slow_until_s and rate_at(trace, rates, at_s - 2 * line.delay_s) * silence_s >= PACKET_BYTES
+
+
+def random_fraction(salt: int, key: int) -> float:
+    """A number that is uniform in [0, 1): a hash of 32 bits, whose products fit into the integers of compiled code."""
+    value = (salt + (key & 0x3FFFFFFF) * 0x9E3779B1) & _MASK
+    value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
+    value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
+    return (value ^ (value >> 16)) / (_MASK + 1)
+
+
+def _key_of_time(trace: RateTrace, at_s: float) -> int:
+    """Messages without a request draw their jitter by the millisecond, so that one more of them changes nothing for the others."""
+    return 4 * math.floor((at_s - trace.zero_s) * 1000 + 0.5) + 1
+
+
+def _lost_round_trips(loss: float, last_bytes: float, chance: float) -> float:
+    """Round trips by which a lost packet of the last window delays a payload. Earlier ones are repeated meanwhile."""
+    if chance < loss:
+        return TAIL_ROUND_TRIPS
+    return 1.0 if chance < 1 - (1 - loss) ** (last_bytes / PACKET_BYTES) else 0.0
+
+
+def _arrive(line: Line, leaves_at_s: float) -> float:
+    line.arrives_at_s = max(line.arrives_at_s, leaves_at_s + line.delay_s)
+    return line.arrives_at_s
