@@ -1,4 +1,4 @@
-"""Benchmark on links that the kernel shapes: who decides, large pictures, idle traffic, restarts and floods.  Needs Linux.
+"""Benchmark on links that the kernel shapes: who decides and at what cost, large pictures, idle traffic, restarts and floods.  Needs Linux.
 
     python -m benchmarks.links WORK MODEL PHOTOS [EXPERIMENT...]
 
@@ -10,9 +10,7 @@ Unless a line says otherwise, the link is that one, and 4 photographs a second h
 from __future__ import annotations
 
 import argparse
-import gzip
 import itertools
-import json
 import random
 import signal
 import socket
@@ -28,13 +26,18 @@ from pathlib import Path
 import numpy as np
 import psutil
 
-from benchmarks.network import PLACES, Network, Site, become_device
+from benchmarks import drives
+from benchmarks.network import FRAME_BYTES, PLACES, Network, Site, become_device
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import PeerLost
 from drlctl.runtime.messages import CHUNK_BYTES, ChunkQuery, Decision, Outcome, Submit
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.transport.link_rates import GRID_S
 from drlctl.runtime.transport.session import session_ids
+from drlctl.runtime.transport.tcp_model import PACKET_BYTES
 
 SCENARIO = """name = "my"
 model = "{model}"
@@ -72,6 +75,7 @@ class Experiments:
         self._network = site.network
         self._manifest = manifest = load_manifest(model_dir)
         self._photos = [np.fromfile(path, np.uint8) for path in sorted(photos.rglob("*.jpg"))[:300]]
+        self._model_dir = model_dir
         self._trace = trace
         self._to_edge = Decision(model=manifest.model, variant="fp32", cuts=(0, manifest.num_stages), exit=len(manifest.exit_ends) - 1)
         self._ids = session_ids()
@@ -87,7 +91,7 @@ class Experiments:
             addresses = [f"--address={site.address(host)}" for host in PLACES]
             assert not site.drlctl("device", "me", "profile", "my.toml", "--out", "site.json", *addresses).wait()
         if not self._bundle.exists():
-            assert not site.drlctl("cloud", "me", "train", "site.toml", "--out", "train", "-n", "100000").wait()
+            assert not site.drlctl("cloud", "me", "train", "site.toml", "--out", "train").wait()
         site.start_controller(self._bundle)
         self._start_device()
 
@@ -124,7 +128,7 @@ class Experiments:
         outcomes = self._requests(seconds, per_s)
         events = self._counters() - before
         by = Counter(one.decided_by for one in outcomes)
-        why = ", ".join(f"{events[name]} {name}" for name in ("drift", "stale_telemetry", "decided_again") if events[name])
+        why = ", ".join(f"{events[name]} {name}" for name in ("drift", "decided_again", "overdue") if events[name])
         wait_ms = np.median([one.breakdown.decision_s for one in outcomes]) * 1e3
         print(f"{label}: policy {by['policy']} of {len(outcomes)}{why and f' ({why})'}, decision {wait_ms:.2f} ms, {_ended(outcomes)}")
 
@@ -183,7 +187,7 @@ class Experiments:
         self._site.start_controller(self._bundle)
 
     def rough(self) -> None:
-        """Loss, another upload, and the uplink of a drive."""
+        """Loss, another upload, and the uplinks of three drives."""
         self._network.set_link(20, loss=0.02)
         self._play("2 % loss")
         for buffer_s in (0.1, 2):
@@ -191,14 +195,59 @@ class Experiments:
             with self._another_upload():
                 self._play(f"5 Mbit/s beside another upload, buffer {buffer_s} s", per_s=2)
         if self._trace is not None:
-            rates = itertools.cycle(_drive(self._trace))
+            for number, drive in enumerate(drives.write_drives(self._trace, self._site.work), start=1):
+                with self._driving(drives.rates_of(drive, number)):
+                    self._play(f"drive {number}", drives.DRIVE_S, per_s=2)
 
-            def next_rate() -> None:
-                self._network.set_rate(next(rates), MODEM_BUFFER_BYTES)
-                time.sleep(0.5)
+    def drives(self) -> None:
+        """The cost of four policies on three drives, with the scenario's bursts: live, and simulated with the same requests."""
+        if self._trace is None:
+            print("needs --trace")
+            return
+        comparison = drives.DriveComparison(self._site.work, self._site.keys("me"), self._trace)
+        examples = load_sample(self._model_dir, drives.SPLIT)
+        traces = drives.write_drives(self._trace, self._site.work)
+        for name, contender in comparison.contenders.items():
+            if contender.path is not None and contender.bundle is not None:
+                self._use(contender.path, contender.bundle.manifest.digest)
+            everywhere = comparison.simulated_costs(contender, comparison.all_traces, 100, 1000).mean()
+            print(f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on all uplinks {everywhere:.3f}")
+            for seed, drive in enumerate(traces, start=1):
+                requests = comparison.requests(seed, len(examples.labels))
+                pictures = [(at_s, examples.sent(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)]
+                with self._driving(drives.rates_of(drive, seed)):
+                    outcomes = self._send(pictures, contender.decision, 0.75)
+                live = comparison.live_cost(outcomes)
+                (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
+                print(f"  drive {seed}: live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%}); {_ended(outcomes)}")
+        self._use(self._bundle, load_bundle(self._bundle).manifest.digest)
 
-            with self._beside(next_rate):
-                self._play("a drive", 45, per_s=2)
+    def _use(self, bundle: Path, digest: str) -> None:
+        self._site.start_controller(bundle)
+        with self._site.client() as session:
+            while (policy := session.status().policy) is None or policy.digest != digest:
+                time.sleep(0.1)
+
+    @contextmanager
+    def _driving(self, bytes_per_s: np.ndarray) -> Iterator[None]:
+        """Let the uplink follow a trace while the block runs.  The device has just used the link at the first rate."""
+        mbit = (bytes_per_s / 125_000 * FRAME_BYTES / PACKET_BYTES).tolist()
+        self._network.set_link(max(mbit[0], 1))
+        self._until_tiers(3)
+        self._requests(2)
+        began_s = time.monotonic()
+        last = [0.0]
+
+        def follow() -> None:
+            now = mbit[int((time.monotonic() - began_s) / GRID_S) % len(mbit)]
+            if now != last[0]:  # each change lets one more packet pass
+                last[0] = now
+                self._network.set_rate(now, MODEM_BUFFER_BYTES)
+            time.sleep(GRID_S - (time.monotonic() - began_s) % GRID_S)
+
+        with self._beside(follow):
+            yield
+        self._network.set_link(20)
 
     def estimates(self) -> None:
         """The time of a photograph on the uplink and of its answer, by the device's estimates just before, over the measured time."""
@@ -288,7 +337,7 @@ class Experiments:
         return "another peer gets no chunk"
 
 
-EXPERIMENTS = ("decisions", "rough", "estimates", "large", "idle", "flood", "boot", "reconnect")
+EXPERIMENTS = ("decisions", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")
 
 
 def _outcomes(received: tuple[object, object] | None) -> list[Outcome]:
@@ -301,24 +350,13 @@ def _ended(outcomes: Sequence[Outcome]) -> str:
     return statuses + (f", median {np.median(latencies_s) * 1e3:.0f} ms" if latencies_s else "")
 
 
-def _drive(path: Path) -> list[float]:
-    """Mbit/s in each half second of the first uplink in the file whose median is between 2 and 15."""
-    with gzip.open(path) as lines:
-        for trace in map(json.loads, lines):
-            at_s = np.array(trace["t"]) - trace["t"][0]
-            rates = np.interp(np.arange(0, 45, 0.1), at_s, trace["mbps"]).reshape(-1, 5).mean(1).clip(0.05, 100)
-            if trace["direction"] == "up" and at_s[-1] > 45 and 2 < np.median(rates) < 15:
-                return list(rates)
-    sys.exit(f"error: {path} has no such uplink")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("work", type=Path)
     parser.add_argument("model")
     parser.add_argument("photos", type=Path, help="folder with JPEG files")
-    parser.add_argument("experiments", nargs="*", default=EXPERIMENTS, help=f"of {', '.join(EXPERIMENTS)} [default: all, in 15 minutes]")
-    parser.add_argument("--trace", type=Path, help="measured rates, .jsonl.gz, for the experiment rough")
+    parser.add_argument("experiments", nargs="*", default=EXPERIMENTS, help=f"of {', '.join(EXPERIMENTS)} [default: all, in 30 minutes]")
+    parser.add_argument("--trace", type=Path, help="measured rates, .jsonl.gz, for the experiments rough and drives")
     parser.add_argument("--ipv6", action="store_true", help="a network without IPv4; not for the experiment rough")
     given = parser.parse_args()
     if unknown := set(given.experiments) - set(EXPERIMENTS):
@@ -330,7 +368,9 @@ def main() -> None:
     with ExitStack() as stack:
         network = Network(stack, 6 if given.ipv6 else 4)
         network.spawn("edge", sys.executable, "-c", SINK, stderr=subprocess.DEVNULL)
-        experiments = Experiments(Site(network, given.work.resolve(), model_dir), model_dir, given.photos, given.trace)
+        experiments = Experiments(
+            Site(network, given.work.resolve(), model_dir), model_dir, given.photos, given.trace and given.trace.resolve()
+        )
         experiments.deploy()
         for name in given.experiments:
             print(f"-- {name}")

@@ -30,6 +30,8 @@ PLACES = {"device": (1, 1), "edge": (2, 2), "cloud": (3, 2)}
 PORTS = {"device": 7000, "edge": 7000, "cloud": 7000, "controller": 7003}
 WAN_DELAY_S = 0.01
 LEAST_BUFFER_BYTES = 30_000
+FRAME_BYTES = 1514
+"""What the limit of the rate counts of a full packet."""
 
 
 def why_impossible() -> str:

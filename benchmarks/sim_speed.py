@@ -1,4 +1,4 @@
-"""Environment steps per second of the vectorised and the event-driven simulator on one core.
+"""Environment steps per second of the compiled and the event-driven simulator on one core.
 
     python -m benchmarks.sim_speed [NUM_ENVS] [SCENARIO]
 
@@ -22,8 +22,8 @@ import numpy as np
 
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder
 from drlctl.envs.make import resolve
-from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.compiled.simulator import SimStep, VectorSim
+from drlctl.envs.simulation.event_driven.batch import EventSim
 
 NUM_EPISODES = 12
 NUM_BY_EVENTS = 4

@@ -24,8 +24,8 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder, Features
 from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.scenario import load_scenario
-from drlctl.envs.simulation.supported import training_steps
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.supported import training_steps
 from drlctl.runtime.messages import TauSpec
 from drlctl.workflows.profiles.profiling import ensure_pair
 

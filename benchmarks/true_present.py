@@ -23,27 +23,29 @@ from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.simulation.compiled.episodes import RequestInfo, RunningEpisodes
-from drlctl.envs.simulation.compiled.telemetry import Telemetry
+from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
+from drlctl.envs.simulation.compiled.state import EDGE, UPLINK
 from drlctl.experiments.results.stats import saving_interval
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
+from drlctl.runtime.transport.link_rates import GRID_S
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + 200)
 
 
-class TruePresent(Telemetry):
+class TruePresent(EpisodeBatch):
     """Observations of uplink and edge without any age."""
 
-    def start(self, episodes: RunningEpisodes) -> None:
-        super().start(episodes)
-        self._pace = episodes.paces["uplink", "up"]
-
-    def observe(self, info: np.ndarray) -> RawState:
-        info = info.copy()
-        info[RequestInfo.edge_seen_s] = now_s = info[RequestInfo.arrival_s]
-        raw = super().observe(info)
-        raw.uplink_rate_bytes_per_s = self._pace.rate_at(now_s, np.arange(len(raw)))
+    def observe(self) -> RawState:
+        raw = super().observe()
+        envs = self.worlds.envs
+        edge = envs["workers"][:, EDGE]
+        up = envs["hops"][:, UPLINK]["up"]
+        cell = ((envs["now_s"] - envs["zero_s"]) / GRID_S).astype(np.int64) % up["num_rates"]
+        raw.uplink_rate_bytes_per_s = self.worlds.rates[up["first_rate"] + cell]
+        raw.edge_backlog_s = np.where(np.isfinite(edge["done_at_s"]), edge["waiting_s"] + edge["done_at_s"] - envs["now_s"], 0.0)
+        raw.edge_num_waiting = edge["num_waiting"]
+        raw.edge_age_s = 0.0
         return raw
 
 
@@ -52,7 +54,7 @@ def main(names: list[str]) -> None:
         scenario, profile = resolve(name, None)
         scenario = with_queue_factors(scenario, profile)
         evaluated, rule = for_evaluation(scenario), QueuePrice(catalogued(scenario, profile))
-        with patch("drlctl.envs.simulation.compiled.episode_batch.Telemetry", TruePresent), tempfile.TemporaryDirectory() as folder:
+        with patch("drlctl.envs.simulation.compiled.simulator.EpisodeBatch", TruePresent), tempfile.TemporaryDirectory() as folder:
             policy = BundlePolicy(train(scenario, profile, out_dir=Path(folder)).bundle)
             knowing = simulate(evaluated, profile, {name: [policy]}, SEEDS, rule).results[name]
         usual = simulate(evaluated, profile, {name: [rule]}, SEEDS, rule).results[name]

@@ -26,7 +26,6 @@ UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stret
 
 MISSED_PERIODS = 3.2
 """Silence in periods of heartbeats after which a node is lost: three are missing, and the third is late."""
-STALE_S = 1.0
 
 
 def require(condition: bool, message: str) -> None:
@@ -174,11 +173,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def silence_s(self) -> float:
         """Silence after which another node counts as lost."""
         return MISSED_PERIODS * self.telemetry_period_s if self.peer_timeout_s is None else self.peer_timeout_s
-
-    @property
-    def stale_s(self) -> float:
-        """Age from which telemetry is stale. It is older than the last heartbeat, because it passes several links."""
-        return max(STALE_S, self.silence_s) if self.peer_timeout_s is None else self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
         """The topology for profiles: one device and one edge, all models in memory, and no cache, filter, predictor or hand-over."""

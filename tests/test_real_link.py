@@ -59,7 +59,7 @@ def far_controller(site: Site, _: Path) -> None:
     """The device gets a policy and its successor from a controller that it could not ask in time, and keeps it and its model."""
     key = Keyring(site.keys("me")).own
     first = save_bundle(make_bundle(seed=1), site.work / "bundle", key).manifest.digest
-    site.start_controller(site.work / "bundle", "--max-drift", "inf", "--max-age", "inf")
+    site.start_controller(site.work / "bundle", "--max-drift", "inf")
     options = ("--controller", site.address("controller"), "--model", MODEL, "--preload")
     site.start_node("device", *options)
     site.network.set_link(20, round_trip_s=0.1)

@@ -37,6 +37,8 @@ from drlctl.runtime.keys.identity import OwnKey
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 BUNDLE_SCHEMA = 3
+VARIED = ", varied"
+"""End of the names of the scores on episodes with other links and loads."""
 TAU_PREFIX = "tau_"
 _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -11,7 +12,7 @@ from numpy.typing import NDArray
 from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.bundle import Bundle, BundleManifest
+from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest
 from drlctl.agents.learned.network import Float32, ScoringNetwork
 from drlctl.agents.training.algorithms import scorer_of
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
@@ -33,8 +34,19 @@ class TrainingPhase(NamedTuple):
     """Steps of the run before this phase."""
 
 
+class _Episodes(NamedTuple):
+    suffix: str
+    """Of the names of its scores."""
+    held_out: HeldOut
+    share: float
+
+
 class EvalCallback(BaseCallback):
-    """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule."""
+    """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule.
+
+    Episodes of the scenario and varied ones count as in the training, each relative to the rule's cost.  A network that is clearly
+    dearer than the rule in the scenario itself is never kept.
+    """
 
     def __init__(
         self,
@@ -47,12 +59,13 @@ class EvalCallback(BaseCallback):
     ) -> None:
         """`manifest.scores` are those of the reference policies."""
         super().__init__()
-        self._held_out = held_out
         self._manifest = manifest
         self._folder = folder
         self._progress = progress
         self._num_evaluations = num_evaluations
-        self._rule_costs = held_out.costs_of(QueuePrice(held_out.cost_model))
+        share = held_out.scenario.training.varied_share
+        self._episodes = [_Episodes("", held_out, 1 - share), *([_Episodes(VARIED, held_out.varied(), share)] if share else [])]
+        self._rule_costs = [each.held_out.costs_of(QueuePrice(held_out.cost_model)) for each in self._episodes]
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds = 0.0
@@ -118,16 +131,21 @@ class EvalCallback(BaseCallback):
         learned = {self.phase.prefix + name: array for name, array in scorer_of(self.model).arrays().items()}
         arrays = learned | self.phase.others
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
-        costs = self._held_out.costs(network_chooser(bundle.network(), bundle.tau_network()))
-        cost = float(costs.mean())
-        self.best = self.best or self._save(bundle.as_rule(), self._manifest.scores["queue-price"])
-        is_best = cost < self.best.manifest.scores["learned"] and is_clearly_less(costs, self._rule_costs)
+        choose = network_chooser(bundle.network(), bundle.tau_network())
+        costs = [each.held_out.costs(choose) for each in self._episodes]
+        self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
+        best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
+        is_best = (
+            bool(self._weighted(costs).mean() < self._weighted(best_costs).mean())
+            and is_clearly_less(self._weighted(costs), self._weighted(self._rule_costs))
+            and not is_clearly_less(self._rule_costs[0], costs[0])
+        )
         if is_best:
-            self.best = self._save(bundle, cost)
+            self.best = self._save(bundle, costs)
         point = CurvePoint(
             timesteps=self.phase.first_step + self.num_timesteps,
             seconds=round(self.seconds, 3),
-            learned_cost=cost,
+            learned_cost=float(costs[0].mean()),
             rule_cost=self._manifest.scores["queue-price"],
             is_best=is_best,
         )
@@ -135,8 +153,16 @@ class EvalCallback(BaseCallback):
         self._folder.append(point)
         return point
 
-    def _save(self, bundle: Bundle, cost: float) -> Bundle:
-        manifest = msgspec.structs.replace(self._manifest, scores={**self._manifest.scores, "learned": cost})
+    def _weighted(self, costs: Sequence[Any]) -> NDArray[np.float64]:
+        """The costs of all episodes in one array, weighted by their share and relative to the rule's mean."""
+        parts = zip(costs, self._episodes, self._rule_costs, strict=True)
+        return np.hstack([cost * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts])
+
+    def _save(self, bundle: Bundle, costs: Sequence[NDArray[np.float64]]) -> Bundle:
+        scores = dict(self._manifest.scores)
+        for each, learned, rule in zip(self._episodes, costs, self._rule_costs, strict=True):
+            scores |= {f"queue-price{each.suffix}": float(rule.mean()), f"learned{each.suffix}": float(learned.mean())}
+        manifest = msgspec.structs.replace(self._manifest, scores=scores)
         return self._folder.save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays))
 
 

@@ -44,7 +44,7 @@ from drlctl.runtime.progress import Progress, silent
 __all__ = ["CurvePoint", "TrainResult", "train"]
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
-"""Held-out episodes in the vectorised and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
+"""Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
 
 
@@ -89,7 +89,7 @@ def train(
     `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
-    give the same network.
+    give the same network.  The share `training.varied_share` of the training and of that comparison has other links and loads.
 
     `start`: the first weights of the policy for requests, such as `Bundle.weights`; they may be from another catalogue, and their width and
     activation replace those of `config`.  By default `config.network.start` decides.
@@ -116,7 +116,7 @@ def train(
     held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
     scenario = held_out.scenario
     scores = reference_costs(held_out)
-    env = OffloadVectorEnv(scenario, profile, num_envs, decisions=chosen, expected_error=True)
+    env = OffloadVectorEnv(scenario, profile, num_envs, decisions=chosen, expected_error=True, varied_share=scenario.training.varied_share)
     cost_model = env.cost_model
     usual_cost = scores["queue-price"]
     if scenario.job is not None:

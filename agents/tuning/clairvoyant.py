@@ -50,7 +50,7 @@ def clairvoyant_actions(
     event-driven simulator models, or with a training job.
     """
     if reasons := (*event_driven_features(scenario), *(["a training job"] if scenario.job is not None else [])):
-        raise InvalidConfig(f"the clairvoyant bound needs a scenario for the vectorised simulator, but {scenario.name} has {reasons[0]}")
+        raise InvalidConfig(f"the clairvoyant bound needs a scenario for the compiled simulator, but {scenario.name} has {reasons[0]}")
     cost_model = catalogued(scenario, profile, split, decisions)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)

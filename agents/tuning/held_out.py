@@ -39,12 +39,20 @@ class HeldOut:
         *,
         split: str = "validation",
         first_seed: int = FIRST_SEED,
+        varied_share: float = 0.0,
     ) -> None:
         self.scenario = scenario
         self._profile = profile
         self._split = split
         self._sim = simulator_class(scenario)(
-            scenario, profile, num_episodes, split=split, decisions=decisions, expected_error=True, pool_size=num_episodes
+            scenario,
+            profile,
+            num_episodes,
+            split=split,
+            decisions=decisions,
+            expected_error=True,
+            pool_size=num_episodes,
+            varied_share=varied_share,
         )
         self._encoder = Encoder(self._sim.cost_model)
         self._seeds = np.arange(first_seed, first_seed + num_episodes)
@@ -78,6 +86,12 @@ class HeldOut:
             total -= (step.reward if with_job else step.reward - step.job_reward) / self._sim.num_requests
             raw = step.raw
         return total
+
+    def varied(self) -> HeldOut:
+        """As many other episodes, all with other links and loads than the scenario's."""
+        first_seed = int(self._seeds[-1]) + 1
+        decisions = self.cost_model.decisions
+        return HeldOut(self.scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed, varied_share=1)
 
     def with_first_tau(self, tau: int) -> HeldOut:
         """The same episodes with another initial tau of the training job."""

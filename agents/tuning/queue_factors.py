@@ -51,7 +51,7 @@ class _Effort(msgspec.Struct, frozen=True):
 
 
 _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
-"""For the vectorised and the event-driven simulator."""
+"""For the compiled and the event-driven simulator."""
 
 
 def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:

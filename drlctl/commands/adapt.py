@@ -85,7 +85,7 @@ def command(
 
 def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
     """Make one update, and print its result."""
-    from drlctl.workflows.profiles.refit import mean_rate_per_s
+    from drlctl.envs.workload import mean_rate_per_s
 
     with ProgressLine() as progress:
         fitted, candidate = learner.update(recorded, progress)

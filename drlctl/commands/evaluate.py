@@ -85,7 +85,7 @@ def command(
 
     summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  Before a live run, a model
     without a profile is measured.  Exit code 1 if an episode failed.
-    With --simulated, all policies run in the same simulator: the vectorised one if it can run them all, else the slower event-driven one.
+    With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
     """
     scenarios = scenario or ["congested"]
     bundles = bundle or []

@@ -34,10 +34,6 @@ def command(
         list[Path] | None,
         typer.Option(help="Cost model (JSON) or bundle of another model, for the queue price; may be repeated [default: none]."),
     ] = None,
-    max_age: Annotated[
-        float | None,
-        typer.Option(min=0.0, help="Age of telemetry, in seconds, from which the fallback decides [default: the scenario's peer timeout]."),
-    ] = None,
     max_drift: MaxDriftOption = 2.0,
     learning: LearningOption = None,
     older: Annotated[bool, typer.Option("--older", help="With keys: go back to a policy that is older than the last one in use.")] = False,
@@ -66,7 +62,6 @@ def command(
         certificate=certificate,
         insecure=insecure,
         cost_models=tuple(cost_model or ()),
-        max_age_s=max_age,
         max_drift=max_drift,
         learning=learning,
         grace_s=grace,

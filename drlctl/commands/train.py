@@ -175,6 +175,7 @@ def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str,
 
 def _print_results(next_command: str, results: list[Trained]) -> None:
     """The costs, and the next command."""
+    from drlctl.agents.learned.bundle import VARIED
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import saving_text
     from drlctl.workflows.training.policy_training import seeds_table
@@ -185,6 +186,8 @@ def _print_results(next_command: str, results: list[Trained]) -> None:
         costs = f"learned {best.scores['learned']:.4f}, queue price {best.scores['queue-price']:.4f}, greedy {best.scores['greedy']:.4f}"
         saving = saving_text(best.gain_fraction, "the queue price's cost")
         print_text(f"mean cost per request in the simulator: {costs}; learned {saving}")
+        if learned := best.scores.get(f"learned{VARIED}"):
+            print_text(f"with other links and loads: learned {learned:.4f}, queue price {best.scores[f'queue-price{VARIED}']:.4f}")
     else:
         print_text("mean cost per request in the simulator")
         print_grid(seeds_table(results))

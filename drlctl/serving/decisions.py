@@ -1,11 +1,10 @@
 """The choice between a policy and the queue price for each request. Devices and the controller both use it.
 
-    observation of the bundle's model, fresh, finite scores    the learned policy decides      policy
+    observation of the bundle's model, finite scores           the learned policy decides      policy
     ... of another model that has a cost model                 the queue price decides         unknown_model
     ... of any other model                                     refused: the device falls back  unknown_model
     ... with the difficulty of other exits than in training    refused: the device falls back  other_difficulty
     ... of a device whose machines or links have drifted       the corrected rule decides      drift
-    ... with stale telemetry                                   the queue price decides         stale_telemetry
     ... on which the network's output is not finite            the queue price decides         non_finite
     ... on which the queue price has no answer either          refused: the device falls back  no_decision
 
@@ -29,8 +28,19 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decided, Observation, PolicyRef, Reason, Refused
 from drlctl.runtime.messages.common import LARGEST
 
-REFITTED = ("device_s", "edge_s", "cloud_s", "files", "overheads", "link_ranges", "queue_factors")
-"""The fields of a cost model that a learner may change."""
+REFITTED = (
+    "peer_timeout_s",
+    "heartbeats_keep_radio_awake",
+    "device_s",
+    "edge_s",
+    "cloud_s",
+    "files",
+    "overheads",
+    "link_ranges",
+    "shortest_gap_s",
+    "queue_factors",
+)
+"""The fields of a cost model that a learner may change.  The first two differ only from those of older bundles."""
 
 
 class Reply(NamedTuple):
@@ -53,8 +63,6 @@ class LoadedPolicy(NamedTuple):
     """None for a policy of the user's own."""
     policy: Policy
     rule: Policy
-    max_age_s: float
-    """Telemetry of a reachable tier is stale if it is older than this."""
 
     @property
     def digest(self) -> str:
@@ -62,10 +70,10 @@ class LoadedPolicy(NamedTuple):
         return self.bundle.manifest.digest if self.bundle is not None else ""
 
     def ref(self, max_drift: float) -> PolicyRef | None:
-        """Its digest and limits, as a Rollout names them; None for a policy without a saved bundle."""
+        """Its digest and its limit, as a Rollout names them; None for a policy without a saved bundle."""
         if self.bundle is None or self.bundle.files is None:
             return None
-        return PolicyRef(digest=self.digest, max_drift=min(max_drift, LARGEST), max_age_s=min(self.max_age_s, LARGEST))
+        return PolicyRef(digest=self.digest, max_drift=min(max_drift, LARGEST))
 
     def check_successor(self, other: LoadedPolicy) -> None:
         """Raise InvalidBundle unless `other` may replace this policy.
@@ -100,17 +108,17 @@ def check_refitted(before: CostModel, after: CostModel) -> None:
         raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
 
 
-def prepare(bundle: Bundle, max_age_s: float | None = None) -> LoadedPolicy:
-    """Make a bundle ready.  Without `max_age_s`, telemetry is stale after the peer timeout."""
-    return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, max_age_s, bundle)
+def prepare(bundle: Bundle) -> LoadedPolicy:
+    """Make a bundle ready."""
+    return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, bundle)
 
 
-def prepare_policy(policy: Policy, cost_model: CostModel, max_age_s: float | None = None, bundle: Bundle | None = None) -> LoadedPolicy:
+def prepare_policy(policy: Policy, cost_model: CostModel, bundle: Bundle | None = None) -> LoadedPolicy:
     """Make any policy ready.  The queue price uses the cost model."""
     rule = QueuePrice(cost_model)
     policy.reset(seed=0)
     rule.reset(seed=0)
-    return LoadedPolicy(cost_model, bundle, policy, rule, cost_model.peer_timeout_s if max_age_s is None else max_age_s)
+    return LoadedPolicy(cost_model, bundle, policy, rule)
 
 
 class GuardedPolicy:
@@ -141,8 +149,6 @@ class GuardedPolicy:
             return Reply(Refused(request_id=observation.request_id, message=text), "other_difficulty")
         if corrected is not None and not (observation.job is not None and observation.job.tau_due):  # the rule decides no tau
             return _fall_back(corrected, observation, "drift")
-        if _is_stale(observation, loaded.max_age_s):
-            return _fall_back(loaded.rule, observation, "stale_telemetry")
         try:
             decision = loaded.policy.decide(observation)
         except (NoDecision, ArithmeticError, ValueError):
@@ -155,12 +161,6 @@ class GuardedPolicy:
             return _fall_back(rule, observation, "unknown_model")
         text = f"this controller decides for model {self.model!r}, not for {observation.model!r}"
         return Reply(Refused(request_id=observation.request_id, message=text), "unknown_model")
-
-
-def _is_stale(observation: Observation, max_age_s: float) -> bool:
-    """Whether telemetry of the edge or cloud is stale, although the tier is reachable.  The device's own is never stale."""
-    _, edge, cloud = observation.nodes
-    return (edge.reachable and edge.age_s > max_age_s) or (cloud.reachable and cloud.age_s > max_age_s)
 
 
 def _fall_back(rule: Policy, observation: Observation, reason: Reason) -> Reply:

@@ -37,9 +37,9 @@ RECEIVED = Path("BUNDLE")
 class BundleOnDevice:
     """A bundle's policy with the checks of decisions.py.  During drift, its fallback decides."""
 
-    def __init__(self, bundle: Bundle, max_drift: float = MAX_DRIFT, max_age_s: float | None = None) -> None:
+    def __init__(self, bundle: Bundle, max_drift: float = MAX_DRIFT) -> None:
         """Raises InvalidProfile if the bundle has no decision for the device alone."""
-        loaded = prepare(bundle, max_age_s)
+        loaded = prepare(bundle)
         ref = loaded.ref(max_drift)
         assert ref is not None, "a device gets its bundles from files"
         self.ref = ref
@@ -79,7 +79,7 @@ class DeviceBundles:
         bundle = self._verified(BundleFiles(*files), RECEIVED, models)
         if bundle.manifest.digest != ref.digest:
             raise InvalidBundle(f"expected the bundle {ref.digest[:12]}, got {bundle.manifest.digest[:12]}")
-        return BundleOnDevice(bundle, ref.max_drift, ref.max_age_s)
+        return BundleOnDevice(bundle, ref.max_drift)
 
     def save(self, policy: DevicePolicy | None) -> None:
         """Keep the policy for the next start; None: forget the kept one.  Raises OSError."""

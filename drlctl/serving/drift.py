@@ -1,9 +1,11 @@
-"""Drift: the difference between the machines and links that a device has now, and those that a policy was trained for.
+"""Drift: a policy's predictions are wrong, or the device's state is outside the range of the training.
 
     device, edge, cloud    computing time of requests, against the cost model
-    uplink, wan            round trip of a typical payload at the measured rate and delay, against the range of rates in training
     latency                whole requests, against their predictions
+    uplink, wan            round trip of a typical payload at the measured rate and delay, against the range in training
+    load                   time between two requests, against the shortest in training
 
+By default that range is wide (envs/simulation/variation.py), so a link that changes is no drift.
 Each is the median of the last seconds.  While one is beyond the limit, the queue price decides with the measured speeds of the tiers.
 It reads the links from each observation anyway.
 """
@@ -20,7 +22,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times, plain_state
 from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import PARTS, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
+from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
@@ -42,6 +44,8 @@ PROBE_EVERY = 10
 """At most one of so many requests is used for that."""
 LINK_AGE_S = 30.0
 """Older measurements of a link do not count."""
+NUM_ARRIVALS = 64
+"""The load is measured over so many requests."""
 SHORTEST_S = 1e-6
 LINKS: tuple[Part, Part] = ("uplink", "wan")
 
@@ -85,6 +89,8 @@ class DriftWatch:
         self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
         self._factors = dict.fromkeys(TIERS, 1.0)
         self._now_s = 0.0
+        self._slow_at_s = -math.inf
+        self._arrived_at_s: deque[float] = deque(maxlen=NUM_ARRIVALS)
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
         self._began_at_s: dict[Part, float] = {}
@@ -98,25 +104,38 @@ class DriftWatch:
         """Take in a report."""
         origins = report.origins_by_id
         self._now_s = at_s
-        is_link_slow = False
+        is_link_slow = self._is_link_slow(report, at_s)
         reached = report.links[: max(0, len(report.nodes) - 1)]
         for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
             if link.age_s < LINK_AGE_S:
-                times = link_times(link, trained, num_bytes)
-                self._samples[part].add(times, at_s)
-                is_link_slow |= times.measured_s > MAX_DRIFT * times.expected_s
+                self._samples[part].add(link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
+        self._read_load(report, at_s)
         for ended in report.ended:
             if ended.request_id in origins and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
                 for part, times in self._comparison.times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
-        lost = PARTS[max(1, 2 * len(report.nodes) - 1) : -1]
+        lost = PATH[max(1, 2 * len(report.nodes) - 1) :]
         for part, samples in self._samples.items():
             samples.forget_unless_since(at_s - (WINDOW_S if part in lost else FORGET_S))
         self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
         self.beyond = frozenset(drift.part for drift in self.drift if drift.is_beyond_limit)
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
         self._correct()
+
+    def _is_link_slow(self, report: DeviceReport, at_s: float) -> bool:
+        """Whether the links have lately been so slow that they explain a missed deadline."""
+        deadline_s = self._model.deadline_s
+        times_s = [link.overdue_s + _round_trip_s(link, size) for link, size in zip(report.links, self._payload_bytes, strict=False)]
+        if sum(times_s) > deadline_s / 2 or len(report.nodes) == 1:
+            self._slow_at_s = at_s
+        return at_s - self._slow_at_s <= deadline_s
+
+    def _read_load(self, report: DeviceReport, at_s: float) -> None:
+        self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins)
+        if len(self._arrived_at_s) == NUM_ARRIVALS and self._model.shortest_gap_s:
+            gap_s = (at_s - min(self._arrived_at_s)) / NUM_ARRIVALS
+            self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)
 
     def _judge(self, part: Part, times: Times) -> Drift:
         share = RETURN_SHARE if part in self.beyond else 1.0
@@ -164,11 +183,16 @@ class DriftWatch:
         return self._now_s - self._used_at_s[tier] >= pause_s or 1 / self._limit < self._samples[tier].last_ratio < self._limit
 
 
-def link_times(link: LinkView, trained: LinkRange, num_bytes: float) -> Times:
-    """The round trip of a payload, and the nearest one that occurred in training."""
-    measured_s = 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
-    shortest_s, longest_s = (2 * trained.delay_s + num_bytes / rate for rate in (trained.highest_bytes_per_s, trained.lowest_bytes_per_s))
-    return Times(min(max(measured_s, shortest_s), longest_s), measured_s)
+def link_times(link: LinkView, trained: LinkRange, num_bytes: float, deadline_s: float) -> Times:
+    """The round trip of a payload, and the nearest one that occurred in training.  All that are longer than the deadline are alike."""
+    measured_s = _round_trip_s(link, num_bytes)
+    shortest_s = 2 * trained.delay_s + num_bytes / trained.highest_bytes_per_s
+    longest_s = 2 * max(trained.delay_s, trained.longest_delay_s) + num_bytes / trained.lowest_bytes_per_s
+    return Times(min(max(measured_s, shortest_s), longest_s if longest_s < deadline_s else math.inf), measured_s)
+
+
+def _round_trip_s(link: LinkView, num_bytes: float) -> float:
+    return 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
 
 
 def log_drift(device: str, before: frozenset[Part], watch: DriftWatch) -> list[str]:

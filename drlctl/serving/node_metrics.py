@@ -18,7 +18,6 @@ LIVE_S = 5.0
 """Time without a status after which the node counts as hung.  One is due each second."""
 EVENTS: dict[str, str] = {
     "drift": "The queue price decided in place of the device's policy, because machines or links differ from those of its training.",
-    "stale_telemetry": "The same, because the last report of a reachable node was too old.",
     "non_finite": "The same, because the policy's network gave a value that is not finite.",
     "decision_timeouts": "The controller did not decide in time, and the fallback did.",
     "controller_down": "The fallback decided at once, because the controller had been late several times in a row.",

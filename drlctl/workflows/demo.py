@@ -39,7 +39,7 @@ from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part,
 from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
 
 NUM_STEPS = 6
-NUM_EPISODES = {"vectorised": 300, "event-driven": 50}
+NUM_EPISODES = {"compiled": 300, "event-driven": 50}
 """Simulator -> the number of its episodes that give the verdict.  In `congested`, 300 give an interval of about 1 % to either side."""
 MAX_TIMESTEPS = 300_000
 """Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""

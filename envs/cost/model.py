@@ -126,7 +126,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     objective: Objective
     compute_power: ComputePower
     radio_power: RadioPower
-    peer_timeout_s: float
+    peer_timeout_s: float = 0.0
+    """Only older bundles have it, and their digests contain it."""
     deadline_s: float
     """Deadline of the scenario's workload.  Each observation has its own."""
     # The remaining fields are not in the JSON if they have their defaults, so that bundles keep their digests.
@@ -178,7 +179,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 )
         if not all(math.isfinite(value) and value >= 0 for values in self.load_s for value in values):
             raise InvalidProfile("cost model: every load_s must be finite and >= 0")
-        for name in ("uplink_down_bytes_per_s", "wan_down_bytes_per_s", "deadline_s", "peer_timeout_s"):
+        for name in ("uplink_down_bytes_per_s", "wan_down_bytes_per_s", "deadline_s"):
             if not (math.isfinite(getattr(self, name)) and getattr(self, name) > 0):
                 raise InvalidProfile(f"cost model: {name} must be finite and > 0, got {getattr(self, name)}")
         for name, value in (("result_bytes", self.result_bytes), *msgspec.structs.asdict(self.overheads).items()):
@@ -381,7 +382,6 @@ def build_cost_model(
         objective=scenario.objective,
         compute_power=topology.compute_power,
         radio_power=topology.radio_power,
-        peer_timeout_s=topology.stale_s,
         deadline_s=scenario.workload.deadline_s,
         difficulty=_predicted_exits(profile, split) if scenario.techniques.difficulty else (),
         job=job.traits if job is not None else None,

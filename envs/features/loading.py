@@ -1,7 +1,7 @@
 """The loading time of each candidate's variant, a feature for nodes that load models on demand.
 
 Each node reports the variants that it has in memory (`NodeView.loaded`).  For other variants this feature has the time to load them,
-which the predicted latency does not include.  Observations without such reports, as from the vectorised simulator, count as if all
+which the predicted latency does not include.  Observations without such reports, as from the compiled simulator, count as if all
 variants were loaded.
 """
 

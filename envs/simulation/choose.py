@@ -1,6 +1,6 @@
 """The choice between the two simulators for training and tuning.
 
-    vectorised     N environments as arrays (envs/simulation/compiled/simulator.py)
+    compiled       N environments in an event loop that numba compiles (envs/simulation/compiled/simulator.py)
     event-driven   the nodes' state machines in virtual time (envs/simulation/event_driven/batch.py), a hundred times slower
 
 Comparisons make a choice of their own, which also depends on the policies (experiments/studies/policies/simulated.py).
@@ -15,5 +15,5 @@ from drlctl.envs.simulation.supported import event_driven_features
 
 
 def simulator_class(scenario: Scenario) -> type[VectorSim | EventSim]:
-    """The vectorised simulator, unless the scenario uses a feature that it does not model.  Both take the same arguments."""
+    """The compiled simulator, unless the scenario uses a feature that it does not model.  Both take the same arguments."""
     return EventSim if event_driven_features(scenario) else VectorSim

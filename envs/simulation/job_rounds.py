@@ -1,6 +1,6 @@
 """The rounds of a simulated training job: tau, compute time and loss.
 
-The times of the rounds are in `vectorised/job.py` and `event_driven/job.py`.
+The times of the rounds are in `compiled/local_steps.py` and `event_driven/job.py`.
 
 As in live jobs, adaptive tau has a cost: clients compute one more gradient per round, and send the gradient of their first step with the
 update.  Its estimates come from the convergence model.

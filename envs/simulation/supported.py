@@ -1,6 +1,6 @@
 """Features of a scenario that the simulators do not model.
 
-    vectorised     models queues, links, background load, codecs, exits, input difficulty, the radio's tail and a training job
+    compiled       models queues, links, outages, hedging, background load, codecs, exits, input difficulty, the radio and a training job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
@@ -9,6 +9,8 @@ Commands print the features that are not modelled.  The error between simulator 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
+from importlib.util import find_spec
 
 import msgspec
 
@@ -28,11 +30,19 @@ def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
         features.append("edge.handover (requests that another edge computes)")
     if scenario.topology.distribute:
         features.append("distribute (nodes that download models)")
+    if not has_numba():
+        features.append("a missing package (numba, of the extra `train`)")
     return tuple(features)
 
 
-def is_vectorised(scenario: Scenario) -> bool:
-    """Whether the vectorised simulator models all that the event-driven one does."""
+@cache
+def has_numba() -> bool:
+    """Whether the compiled simulator can run."""
+    return find_spec("numba") is not None
+
+
+def is_compiled(scenario: Scenario) -> bool:
+    """Whether the compiled simulator models all that the event-driven one does."""
     return not event_driven_features(scenario) and not scenario.techniques.early_exit
 
 

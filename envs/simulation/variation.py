@@ -5,7 +5,7 @@
     requests       from LIGHTER times fewer to HEAVIER times more
     background     from an idle edge to one with more work than it can do
 
-In a varied episode each of the four changes with the probability CHANGED.  envs/cost/model.py has the limits, because a bundle records them.
+In a varied episode each of the four changes with the probability CHANGED.  The limits are in envs/cost/model.py, for bundles.
 """
 
 from __future__ import annotations

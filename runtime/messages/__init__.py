@@ -84,7 +84,7 @@ from drlctl.runtime.messages.edges import (
     TakenOver,
     TakeOver,
 )
-from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, DecisionOrigin, DeviceReport, Drift, Ended, Part
+from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, NetworkSpec, TransferSpec
 from drlctl.runtime.messages.policies import BundleFound, BundleQuery, PolicyMessage, PolicyRef, PolicyView, Rollout, TrialTurn
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted

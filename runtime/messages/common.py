@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidTensor
 
-WIRE_VERSION = 4
+WIRE_VERSION = 5
 
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
@@ -23,7 +23,6 @@ DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
 Reason = Literal[
     "policy",
     "drift",
-    "stale_telemetry",
     "non_finite",
     "unknown_model",
     "other_difficulty",

@@ -19,9 +19,10 @@ MAX_AMOUNT = 1e6
 Amount = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_AMOUNT)]
 """Seconds or joules. The limit keeps sums finite."""
 
-Part = Literal["device", "uplink", "edge", "wan", "cloud", "latency"]
-"""The tiers and links in the order of a request's path, and the whole path."""
+Part = Literal["device", "uplink", "edge", "wan", "cloud", "latency", "load"]
+"""The tiers and links in the order of a request's path, the whole path, and the time between two requests."""
 PARTS: tuple[Part, ...] = get_args(Part)
+PATH = PARTS[:5]
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -102,5 +103,7 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         """The drift in words."""
+        if self.part == "load":
+            return f"a request comes every {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms"
         subject = "a request" if self.part == "latency" else f"the {self.part}"
         return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms"

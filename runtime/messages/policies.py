@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.messages.artifacts import Sha256
-from drlctl.runtime.messages.common import LARGEST, Count, NotNegative
+from drlctl.runtime.messages.common import LARGEST, Count
 
 MAX_ERROR_CHARS = 500
 MAX_TURN_REQUESTS = 120
@@ -25,11 +25,10 @@ Digest = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class PolicyRef(msgspec.Struct, frozen=True, kw_only=True):
-    """A bundle, and the limits beyond which a rule decides in its place."""
+    """A bundle, and the drift beyond which a rule decides in its place."""
 
     digest: Sha256
     max_drift: Annotated[float, msgspec.Meta(gt=1.0, le=LARGEST)]
-    max_age_s: NotNegative
 
 
 class TrialTurn(msgspec.Struct, frozen=True, kw_only=True):

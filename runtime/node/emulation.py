@@ -100,7 +100,7 @@ class EmulatedLinks:
         """A client's messages follow the traces of its new episode."""
         self._episode = (start.seed, start.zero_s)
         below = self._below.get(start.below)
-        for link in (self.up, below and below.link, *map(self._beside.get, start.neighbours)):
+        for link in (self.up, below.link if below is not None else None, *map(self._beside.get, start.neighbours)):
             if link is not None:
                 link.restart(start.seed, start.zero_s, start.client)
 

@@ -22,7 +22,7 @@ REQUEST_ID_BITS = 20
 MAX_EPISODES = 64
 """Most clients with an episode of their own on a link. The one that started first is removed first."""
 LEAST_EARLY_SHARE = 0.1
-"""Before time zero a link has its first rate, but at least this share of the mean. So an episode can start although it begins in an outage."""
+"""Before time zero a link has its first rate, but at least this share of the mean. So an episode can begin in an outage."""
 
 
 def draw_rates(config: RateConfig, seed: int, link: str, direction: str, zero_s: float) -> tuple[RateTrace, np.ndarray]:

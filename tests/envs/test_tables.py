@@ -10,8 +10,8 @@ import pytest
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import make_sim, resolve
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, load_profile, save_profile

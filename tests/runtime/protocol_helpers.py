@@ -38,7 +38,6 @@ from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
-from drlctl.runtime.transport.links import EmulatedLink
 
 IMAGE = TensorSpec(shape=(1, 1, 2, 2), dtype="uint8")
 FEATURES = TensorSpec(shape=(1, 4), dtype="float32")
@@ -123,7 +122,7 @@ def device_of(
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
     of_node = {name: options.pop(name) for name in ("cache", "model_memory") if name in options}
-    node = NodeMachine(identity, models, Peers(up), Downstream(None), power=(compute_power, radio_power), **of_node)
+    node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), **of_node)
     topology = Topology(
         max_in_flight=max_in_flight, decision_budget_s=decision_budget_s, compute_power=compute_power, radio_power=radio_power
     )
@@ -131,9 +130,9 @@ def device_of(
     return DeviceMachine(node, topology, edges=choice, **options)
 
 
-def make_node(tier: Tier = "edge", *, upstream: bool = True, link: EmulatedLink | None = None, max_waiting: int = 4) -> Machine:
-    up = Connection(link, period_s=0.1, timeout_s=1.0) if upstream else None
-    node = server_of(make_identity(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream(None))
+def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:
+    up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
+    node = server_of(make_identity(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream())
     if upstream:
         hear_from_above(node, 0.6)
     return node
@@ -150,7 +149,7 @@ def make_device(
     manifest: Manifest | None = None,
     identity: Identity | None = None,
 ) -> DeviceMachine:
-    up = Connection(None, period_s=0.1, timeout_s=1.0) if upstream else None
+    up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     device = device_of(
         identity or make_identity("device"),
         HostedModels([manifest or tiny_manifest()]),

@@ -43,8 +43,8 @@ POWER = ComputePower(busy_watts=5.0, idle_watts=3.0)
 
 
 def caching_node(cache: CacheConfig | None = CACHE, *, tier: Tier = "edge", manifest: Manifest | None = None) -> Machine:
-    up = Connection(None, period_s=0.1, timeout_s=100.0) if tier == "edge" else None
-    node = server_of(make_identity(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(None), cache=cache)
+    up = Connection(period_s=0.1, timeout_s=100.0) if tier == "edge" else None
+    node = server_of(make_identity(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(), cache=cache)
     if up is not None:
         hear_from_above(node, 0.6)
     return node
@@ -61,7 +61,7 @@ def caching_device(
     device = device_of(
         make_identity("device"),
         HostedModels([manifest or tiny_manifest()]),
-        Connection(None, period_s=0.1, timeout_s=100.0),
+        Connection(period_s=0.1, timeout_s=100.0),
         max_in_flight=100,
         decision_budget_s=0.02,
         compute_power=POWER,

@@ -30,7 +30,6 @@ class BundleSource:
     learning: Path | None = None
     keys: Path | None = None
     older: bool = False
-    max_age_s: float | None = None
     make_policy: Callable[[CostModel], Policy] | None = None
     _seen: object = None
 
@@ -42,11 +41,11 @@ class BundleSource:
         """The operator's policy.  Raises InvalidBundle or InvalidProfile."""
         if self.make_policy is not None:
             cost_model = load_cost_model(self.bundle, self.signers())
-            return prepare_policy(self.make_policy(cost_model), cost_model, self.max_age_s)
+            return prepare_policy(self.make_policy(cost_model), cost_model)
         bundle = load_bundle(self.bundle, self.signers())
         if self.keys is not None and not self.older:
             check_newest(self.keys, bundle)
-        return prepare(bundle, self.max_age_s)
+        return prepare(bundle)
 
     def new_candidate(self, operators: LoadedPolicy) -> LoadedPolicy | None:
         """The learner's policy for the scenario of the operator's; None if there is no new one.  Raises InvalidBundle, once for each."""
@@ -65,7 +64,7 @@ class BundleSource:
             return None
         self._seen = state
         if self.keys is None:
-            return prepare(load_bundle(path), self.max_age_s)
+            return prepare(load_bundle(path))
         ring = Keyring(self.keys)
         try:
             bundle = load_bundle(path, ring.signers() | ring.learners(scenario))
@@ -75,7 +74,7 @@ class BundleSource:
         if (made_at := bundle.manifest.provenance.created_at) > (datetime.now(UTC) + CLOCK_ERROR).isoformat(timespec="seconds"):
             raise InvalidBundle(f"{path} is from the future, {made_at[:40]}: set the clocks of learner and controller")
         check_newest(self.keys, bundle, of_learner=True)
-        return prepare(bundle, self.max_age_s)
+        return prepare(bundle)
 
     def remember(self, loaded: LoadedPolicy, *, of_learner: bool = False) -> None:
         """Refuse older bundles than this one from now on, if the daemon has keys."""

@@ -98,8 +98,6 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Whether `listen` and `http` may be addresses that other hosts can reach without keys."""
     cost_models: tuple[Path, ...] = ()
     """JSON files: cost models of other models than the bundle's, for which the queue price decides."""
-    max_age_s: float | None = None
-    """Age from which telemetry is stale; None: the scenario's peer timeout."""
     max_drift: float = MAX_DRIFT
     """Factor between measured and expected times from which the corrected queue price decides (drlctl/serving/drift.py)."""
     learning: Path | None = None
@@ -133,7 +131,7 @@ class Daemon:
             raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
         self._config = config
         self._page = ""
-        self._source = BundleSource(config.bundle, config.learning, config.keys, config.older, config.max_age_s, make_policy)
+        self._source = BundleSource(config.bundle, config.learning, config.keys, config.older, make_policy)
         self.metrics = Metrics(self.ready)
         loaded = self._source.operators()
         others = [load_cost_model(path, self._source.signers()) for path in config.cost_models]

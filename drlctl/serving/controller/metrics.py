@@ -12,7 +12,6 @@ from drlctl.runtime.messages import PARTS, Drift, Reason
 REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
     "drift": "The queue price decided with measured speeds, because the device's drift is beyond `--max-drift`.",
-    "stale_telemetry": "The queue price decided, because the telemetry of a reachable node is older than `--max-age`.",
     "non_finite": "The queue price decided, because the policy failed, or its network gave a value that is not finite.",
     "unknown_model": "The policy is for another model or version. The queue price decided if `--cost-model` has that model.",
     "other_difficulty": "The device predicts errors for other exits than in the bundle's training.",
@@ -29,7 +28,7 @@ DECISIONS = (("policy", "policy"), ("controller", "policy"), *(("fallback", reas
 """The usual pairs of `by` and `reason` in devices' reports."""
 ANSWERS = (
     ("controller", "policy"),
-    *(("fallback", reason) for reason in ("drift", "stale_telemetry", "non_finite", "unknown_model")),
+    *(("fallback", reason) for reason in ("drift", "non_finite", "unknown_model")),
     *(("nobody", reason) for reason in ("unknown_model", "other_difficulty", "no_decision")),
 )
 """Those of the controller's answers.  `nobody`: it refused."""

@@ -93,9 +93,9 @@ def live_matchup(
 def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy) -> str | None:
     """The heuristic that costs least in simulated episodes, so that the choice does not depend on the results of the evaluation.
 
-    None unless the vectorised simulator can run all of them.
+    None unless the compiled simulator can run all of them.
     """
-    if simulator_for(scenario, heuristics.values()) != "vectorised":
+    if simulator_for(scenario, heuristics.values()) != "compiled":
         return None
     results = simulate(scenario, profile, {name: [policy] for name, policy in heuristics.items()}, CHOICE_SEEDS, fallback).results
     return min(results, key=lambda name: results[name].known("cost").mean(), default=None)

@@ -58,7 +58,7 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     """Those of the names that are classes of the caller."""
     seeds: range
     event_driven: bool = False
-    """Whether that simulator runs them, also if the vectorised one could."""
+    """Whether that simulator runs them, also if the compiled one could."""
 
 
 def simulated_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
@@ -124,7 +124,7 @@ def simulate_parts(
     """
     named = [Part(f"episodes from {one.seeds[0]}" if ray else "", one) for one in parts]
     done = [*done, *((part.argument, found) for part, found in spread(_simulate_spread, named, ray=ray, progress=progress))]
-    again = [msgspec.structs.replace(one, event_driven=True) for one, found in done if found.simulator == "vectorised"]
+    again = [msgspec.structs.replace(one, event_driven=True) for one, found in done if found.simulator == "compiled"]
     if 0 < len(again) < len(done):
         kept = [(one, found) for one, found in done if found.simulator == "event-driven"]
         return simulate_parts(again, done=kept, ray=ray, progress=progress)

@@ -25,10 +25,14 @@ MODULES = (
     *(admission, heartbeat, hedging, link_estimate, radio, rate_filter, tcp_model),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
-INLINED = (loop.world_of, hops.rates_of, hops.transfers_of)
-"""numba cannot return their results: a tuple with a record, and parts of arrays."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
 """Without counts of references to arrays and checks of divisions, the loop compiles and runs several times as fast."""
+SPECIAL: dict[object, dict[str, Any]] = {
+    loop.world_of: {"inline": "always"},
+    hops.rates_of: {"_nrt": True},
+    hops.transfers_of: {"_nrt": True},
+}
+"""Functions that need other options, because they return a tuple with a record, or a part of an array."""
 
 
 class CompiledLoop(NamedTuple):
@@ -50,8 +54,7 @@ def compiled_loop() -> CompiledLoop:
     for module in MODULES:
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
-                options = {"inline": "always", "_nrt": True} if function in INLINED else OPTIONS
-                register_jitable(no_cfunc_wrapper=True, **options)(function)
+                register_jitable(no_cfunc_wrapper=True, **OPTIONS | SPECIAL.get(function, {}))(function)
     digest = _digest()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 

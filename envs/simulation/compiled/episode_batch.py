@@ -24,6 +24,7 @@ from drlctl.envs.simulation.compiled.state import (
     Worlds,
     dtype_of,
 )
+from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec, Trends
 from drlctl.runtime.protocol.reports.trends import next_trends
 
@@ -103,8 +104,13 @@ class EpisodeBatch:
         return raw
 
     def decide(self, actions: np.ndarray) -> EndedBatch:
-        """Execute actions, and simulate up to the arrival of the next requests, or to the end of all after the last ones."""
+        """Execute actions, and simulate up to the arrival of the next requests, or to the end of all after the last ones.
+
+        Raises InvalidDecision unless there is one valid action for each environment.
+        """
         setup = self.setup
+        if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
+            raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
         compiled_loop().decide_all(self.worlds, setup.answers.exit_paths(actions, self._examples[self.index]), *setup.demands)
         self.index += 1
         self.worlds = self._run(self.worlds, self._forever if self.over else self.at_s)

@@ -24,83 +24,46 @@ _TICK = _WORKER + 3
 def start_all(worlds: Worlds, has_job: bool) -> None:
     """Schedule the start of the episodes."""
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        schedule(world, state.START, UPLINK, NO_REQUEST, world.env.zero_s - PREPARE_S)
-        if has_job:
-            schedule(world, state.WEIGHTS, UPLINK, NO_REQUEST, world.env.zero_s)
+        _start(world_of(worlds, index), has_job)
 
 
 def run_all(worlds: Worlds, arrival_s: Any) -> int:
     """Simulate until the next requests are observed, which arrive at `arrival_s` [N]; if that is infinite, until all have ended."""
     reasons = 0
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        reasons |= _run(world, world.env.zero_s + arrival_s[index] + world.env.constants.look_s)
+        reasons |= _run(world_of(worlds, index), arrival_s[index])
     return reasons
 
 
 def observe_all(worlds: Worlds, more_bytes: Any, raw: Any, of_job: Any) -> None:
-    """Let the next requests arrive. Writes their observations into `raw` [fields, N], and the job's steps and bytes into `of_job` [2, N]."""
+    """Let the next requests arrive. Their observations go into `raw` [fields, N], the job's steps and bytes into `of_job` [2, N]."""
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        observation.observe(world, device.on_arrival(world, more_bytes[index]), raw[:, index])
-        of_job[0, index] = workers.steps_left_s(world.env)
-        of_job[1, index] = observation.update_bytes(world)
+        _observe(world_of(worlds, index), more_bytes[index], raw[:, index], of_job[:, index])
 
 
 def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
     """Decide the observed requests: `exit_paths` [N] are indices into the other two."""
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        request = request_of(world, world.env.num_arrived - 1)
-        request.exit_path = exit_paths[index]
-        _set_demand(request.demand, demands[request.exit_path], per_file_byte[request.exit_path], request.more_bytes)
-        schedule(world, state.DECIDED, UPLINK, request.number, world.env.now_s + world.env.constants.base_s)
+        path = exit_paths[index]
+        _decide(world_of(worlds, index), path, demands[path], per_file_byte[path])
 
 
 def take_ended(worlds: Worlds, ended: Any, envs: Any) -> int:
     """Copy the requests that have ended since the last call into `ended`, and their environments into `envs`. Returns their number."""
     num = 0
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        for number in range(world.env.first_untaken, world.env.num_arrived):
-            request = request_of(world, number)
-            if not request.is_open and not request.is_taken:
-                request.is_taken = True
-                ended[num] = request
-                envs[num] = index
-                num += 1
-        world.env.first_untaken = world.env.first_open
+        num = _take_ended(world_of(worlds, index), index, ended, envs, num)
     return num
 
 
 def fork_all(worlds: Worlds, forks: Worlds, num_decided: int) -> None:
     """Copy all that is in use into lists of the same sizes. There the training job pauses, and only the decided requests exist."""
     for index in range(len(worlds.envs)):
-        world = world_of(worlds, index)
-        env = world.env
-        _free_requests(world)
-        forks.envs[index] = env
-        fork = world_of(forks, index)
-        fork.env.steps.last_s = -math.inf
-        if env.num_arrived > num_decided:
-            fork.env.num_arrived = num_decided
-            fork.env.num_open -= request_of(world, num_decided).is_open
-        for number in range(env.first_kept, env.num_arrived):
-            fork.requests[number & (len(fork.requests) - 1)] = request_of(world, number)
-        for place in range(1, env.num_events + 1):
-            fork.events[place] = world.events[place]
-        for tier in range(len(env.workers)):
-            for turn in range(env.workers[tier].first, env.workers[tier].first + env.workers[tier].num_waiting):
-                place = turn & (len(world.jobs[tier]) - 1)
-                fork.jobs[tier][place] = world.jobs[tier][place]
-        for hop in range(len(env.hops)):
-            for place in range(env.hops[hop].num_transfers):
-                fork.transfers[hop][place] = world.transfers[hop][place]
+        _fork(world_of(worlds, index), world_of(forks, index), forks.envs, index, num_decided)
 
 
 def world_of(worlds: Worlds, index: int) -> World:
-    """One of the environments."""
+    """One of the environments. Pass it on at once: numba inlines this function, and then drops assignments to items of its lists."""
     return World(
         worlds.envs[index],
         worlds.requests[index],
@@ -113,21 +76,74 @@ def world_of(worlds: Worlds, index: int) -> World:
     )
 
 
-def _set_demand(demand: Demand, mean: Demand, per_byte: Demand, more_bytes: float) -> None:
+# ---------------------------------------------------------------- one environment
+
+
+def _start(world: World, has_job: bool) -> None:
+    schedule(world, state.START, UPLINK, NO_REQUEST, world.env.zero_s - PREPARE_S)
+    if has_job:
+        schedule(world, state.WEIGHTS, UPLINK, NO_REQUEST, world.env.zero_s)
+
+
+def _observe(world: World, more_bytes: float, raw: Any, of_job: Any) -> None:
+    observation.observe(world, device.on_arrival(world, more_bytes), raw)
+    of_job[0] = workers.steps_left_s(world.env)
+    of_job[1] = observation.update_bytes(world)
+
+
+def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> None:
+    request = request_of(world, world.env.num_arrived - 1)
+    request.exit_path = exit_path
+    demand = request.demand
     demand.top = mean.top
     for tier in range(len(mean.work_s)):
         demand.has_job[tier] = mean.has_job[tier]
         demand.has_stages[tier] = mean.has_stages[tier]
-        demand.work_s[tier] = mean.work_s[tier] + per_byte.work_s[tier] * more_bytes
+        demand.work_s[tier] = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
     for hop in range(len(mean.sent_bytes)):
-        demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * more_bytes
+        demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
+    schedule(world, state.DECIDED, UPLINK, request.number, world.env.now_s + world.env.constants.base_s)
 
 
-# ---------------------------------------------------------------- one environment
+def _take_ended(world: World, index: int, ended: Any, envs: Any, num: int) -> int:
+    for number in range(world.env.first_untaken, world.env.num_arrived):
+        request = request_of(world, number)
+        if not request.is_open and not request.is_taken:
+            request.is_taken = True
+            ended[num] = request
+            envs[num] = index
+            num += 1
+    world.env.first_untaken = world.env.first_open
+    return num
 
 
-def _run(world: World, until_s: float) -> int:
+def _fork(world: World, fork: World, fork_envs: Any, index: int, num_decided: int) -> None:
     env = world.env
+    _free_requests(world)
+    fork_envs[index] = env
+    fork.env.steps.last_s = -math.inf
+    if env.num_arrived > num_decided:
+        fork.env.num_arrived = num_decided
+        fork.env.num_open -= request_of(world, num_decided).is_open
+    for number in range(env.first_kept, env.num_arrived):
+        fork.requests[number & (len(fork.requests) - 1)] = request_of(world, number)
+    for place in range(1, env.num_events + 1):
+        fork.events[place] = world.events[place]
+    for tier in range(len(env.workers)):
+        for turn in range(env.workers[tier].first, env.workers[tier].first + env.workers[tier].num_waiting):
+            place = turn & (len(world.jobs[tier]) - 1)
+            fork.jobs[tier][place] = world.jobs[tier][place]
+    for hop in range(len(env.hops)):
+        for place in range(env.hops[hop].num_transfers):
+            fork.transfers[hop][place] = world.transfers[hop][place]
+
+
+# ---------------------------------------------------------------- its loop
+
+
+def _run(world: World, arrival_s: float) -> int:
+    env = world.env
+    until_s = env.zero_s + arrival_s + env.constants.look_s
     while until_s < math.inf or env.num_open:
         reasons = _reasons_to_stop(world)
         if reasons:

@@ -32,6 +32,7 @@ class Setup:
     def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
         self.scenario = scenario
         self.profile = profile
+        self.num_actions = cost_model.num_decisions
         self.job = training_job(scenario, profile)
         manifest = tier_manifests(profile, split)["device"]
         self.backups = backup_decisions(manifest)

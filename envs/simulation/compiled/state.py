@@ -297,9 +297,9 @@ def dtype_of(kind: Any) -> np.dtype[Any]:
     return np.dtype([(name, dtype_of(hint)) for name, hint in get_type_hints(kind, include_extras=True).items()], align=True)
 
 
-def records(values: Sequence[object]) -> np.ndarray:
+def records(values: Sequence[Any]) -> np.ndarray:
     """An array of records with these objects of one class."""
-    dtype = dtype_of(type(values[0]))
+    dtype = dtype_of(values[0].__class__)
     return np.array([_plain(value, dtype) for value in values], dtype)
 
 

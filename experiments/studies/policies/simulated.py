@@ -1,7 +1,7 @@
 """Policies on hundreds of simulated episodes, without nodes.
 
 All policies of a comparison run in the same simulator, because the two place the runtime's overheads differently, which changes the mean
-cost by a few percent.  It is the vectorised one if that can run them all, and otherwise the event-driven one, which takes a tenth of a
+cost by a few percent.  It is the compiled one if that can run them all, and otherwise the event-driven one, which takes a tenth of a
 second for each episode.
 """
 
@@ -24,7 +24,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.supported import is_vectorised
+from drlctl.envs.simulation.supported import is_compiled
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, run_episode
@@ -40,7 +40,7 @@ SPLIT = "test"
 FIRST_SEED = 700_000
 """Seed of the first episode.  Training and tuning use other seeds."""
 NUM_TOGETHER = 256
-"""Episodes that the vectorised simulator runs at the same time."""
+"""Episodes that the compiled simulator runs at the same time."""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
 """The columns that are quantities of the same name (envs/objective.py)."""
 
@@ -53,7 +53,7 @@ class Simulated(NamedTuple):
 
 
 class Clairvoyant:
-    """The clairvoyant bound as a policy for known episodes.  It plans in the vectorised simulator, and then runs in either."""
+    """The clairvoyant bound as a policy for known episodes.  It plans in the compiled simulator, and then runs in either."""
 
     name = CLAIRVOYANT
 
@@ -80,9 +80,9 @@ class Clairvoyant:
 
 
 def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
-    """The vectorised simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
+    """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
     are_batched = all(hasattr(policy, "choose") and not isinstance(policy, LearningPolicy) for policy in policies)
-    return "vectorised" if are_batched and scenario.job is None and is_vectorised(scenario) else "event-driven"
+    return "compiled" if are_batched and scenario.job is None and is_compiled(scenario) else "event-driven"
 
 
 def simulate(
@@ -108,9 +108,9 @@ def simulate(
             results[name] = join_trainings([run(policy) for policy in trainings])
         return Simulated(simulator, results)
 
-    if not event_driven and simulator_for(scenario, (policy for each in policies.values() for policy in each)) == "vectorised":
+    if not event_driven and simulator_for(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
         try:
-            return run_all("vectorised", partial(_run_vectorised, scenario, profile, seeds))
+            return run_all("compiled", partial(_run_compiled, scenario, profile, seeds))
         except NoDecision as exc:
             logger.info("all policies run in the event-driven simulator, because one needs its fallback: %s", exc)
     return run_all("event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback))
@@ -123,7 +123,7 @@ def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int]
     return join_episodes([results_of(annotator.records(episode)) for episode in episodes])
 
 
-def _run_vectorised(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
+def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
     blocks = (seeds[first : first + NUM_TOGETHER] for first in range(0, len(seeds), NUM_TOGETHER))
     return join_episodes([_run_together(scenario, profile, block, cast(BatchPolicy, policy)) for block in blocks])
 

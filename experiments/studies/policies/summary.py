@@ -20,7 +20,8 @@ from drlctl.runtime.files import read_json
 SCHEMA = 3
 CLAIRVOYANT = "clairvoyant"
 """Name of the bound that knows the future (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
-Simulator = Literal["vectorised", "event-driven"]
+Simulator = Literal["compiled", "event-driven", "vectorised"]
+"""The last one is only in older runs."""
 
 
 class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):

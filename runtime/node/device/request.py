@@ -56,7 +56,7 @@ class DeviceRequest:
     """Expected time of its computations on edge and cloud; empty if it does not leave the device."""
 
     spent_joules: float = 0.0
-    """Marginal energy of its transfers and of the heartbeats before it (runtime/energy/radio.py), and of computations for a decision that was lost."""
+    """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
 
 
 def check_decision(manifest: Manifest, decision: Decision, max_similarity: float, counters: Counter[str]) -> None:

@@ -14,7 +14,6 @@ CALM_S = 5.0
 """Time without a refusal after which an overload is over."""
 FALLBACK_REASONS = (
     "drift",
-    "stale_telemetry",
     "non_finite",
     "other_difficulty",
     "no_decision",

@@ -1,7 +1,7 @@
 """Trends: moving averages of what a device has observed at its last requests.
 
 The averages count requests, not seconds, so they suit a video stream as well as a sensor with one request a minute.  Those of gaps and
-rates are geometric, so that one long pause changes little.  The device computes them with floats, the vectorised simulator with arrays.
+rates are geometric, so that one long pause changes little.  The device computes them with floats, the compiled simulator with arrays.
 """
 
 from __future__ import annotations

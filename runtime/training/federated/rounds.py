@@ -153,7 +153,7 @@ class Rounds:
             return []
         else:
             member.timer.send_again(at_s)
-        return [self._hand_out(current, name)]
+        return [self._hand_out(current, name, at_s)]
 
     # ------------------------------------------------------------ one round
 
@@ -191,7 +191,7 @@ class Rounds:
         self._open = current = _OpenRound(state=RoundState(config), opened_at_s=at_s, message=message, weights=weights, sampled=sampled)
         for name in drawn:
             self._members[name].timer.send(at_s)
-        return [self._hand_out(current, name) for name in drawn]
+        return [self._hand_out(current, name, at_s) for name in drawn]
 
     def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
         """Acknowledge an update and decode it."""
@@ -299,7 +299,7 @@ class Rounds:
 
     # ------------------------------------------------------------ details
 
-    def _hand_out(self, current: _OpenRound, name: str) -> Instruction:
+    def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
         member = self._members[name]
         config = current.state.config
         within_s = max(0.0, config.deadline_at_s - at_s)

@@ -51,7 +51,7 @@ def test_the_best_fixed_decision_is_chosen_on_other_episodes() -> None:
     assert costs.min() <= held_out.costs_of(chosen).mean() <= np.median(costs)
 
 
-def test_the_bound_needs_the_vectorised_simulator() -> None:
+def test_the_bound_needs_the_compiled_simulator() -> None:
     """A scenario with a training job is refused."""
     _, profile = resolve("congested", None)
     with pytest.raises(InvalidConfig, match="training job"):

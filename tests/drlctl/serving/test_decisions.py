@@ -97,42 +97,25 @@ def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
         message = controller.answer(make_observation(job=job)).message
         assert isinstance(message, Decided)
         assert message.decision.tau is None
-    stale = controller.answer(make_observation(job=VIEW, edge__age_s=1e3))
-    assert stale.reason == "stale_telemetry"
-    assert isinstance(stale.message, Decided)
-    assert stale.message.decision.tau is None
     others = msgspec.structs.replace(trained_model, job=msgspec.structs.replace(TRAITS, taus=(5, 50)))
     for bundle in (make_bundle(cost_model=others), make_bundle()):
         with pytest.raises(InvalidBundle, match=r"this scenario needs tau among 1, 5, 20"):
             controller.loaded.check_successor(prepare(bundle))
 
 
-@pytest.mark.parametrize("tier", ["edge", "cloud"])
-def test_the_queue_price_decides_with_old_reports(tier: str) -> None:
-    """Greedy decides if a reachable node's report is too old."""
-    limit_s = make_cost_model().peer_timeout_s
-    observation = make_observation(**{f"{tier}__age_s": limit_s * 1.01})
-    answer = GuardedPolicy(prepare(make_bundle())).answer(observation)
-    assert (answer.by, answer.reason) == ("fallback", "stale_telemetry")
-    assert isinstance(answer.message, Decided)
-    assert answer.message.decision == QueuePrice(make_cost_model()).decide(observation)
+def test_the_policy_decides_with_old_reports() -> None:
+    """Behind a full buffer all reports are old, and the policy has learned that in varied episodes."""
+    assert GuardedPolicy(prepare(make_bundle())).answer(make_observation(edge__age_s=3.0, cloud__age_s=3.0)).reason == "policy"
 
 
-def test_an_unreachable_tier_is_not_stale() -> None:
-    """An old report of an unreachable tier does not matter, and the learned policy decides for the device."""
+def test_the_policy_decides_without_the_tiers_above() -> None:
+    """It then decides for the device."""
     observation = make_observation(edge__age_s=1e3, edge__reachable=False, cloud__age_s=1e3, cloud__reachable=False)
     answer = GuardedPolicy(prepare(make_bundle())).answer(observation)
     assert answer.reason == "policy"
     assert isinstance(answer.message, Decided)
     cost_model = make_cost_model()
     assert cost_model.uplink_bytes[cost_model.find(answer.message.decision)] == 0
-
-
-def test_the_age_limit_can_be_set() -> None:
-    """The age limit of reports can be set."""
-    observation = make_observation(edge__age_s=0.2)
-    assert GuardedPolicy(prepare(make_bundle(), max_age_s=0.1)).answer(observation).reason == "stale_telemetry"
-    assert GuardedPolicy(prepare(make_bundle(), max_age_s=0.3)).answer(observation).reason == "policy"
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
@@ -201,7 +184,7 @@ _observation = st.builds(
 def believing_controllers() -> tuple[GuardedPolicy, ...]:
     """Controllers without an age limit for reports, without and with tau."""
     trained_model = msgspec.structs.replace(make_cost_model(), job=TRAITS)
-    return tuple(GuardedPolicy(prepare(make_bundle(cost_model=each), max_age_s=math.inf)) for each in (make_cost_model(), trained_model))
+    return tuple(GuardedPolicy(prepare(make_bundle(cost_model=each))) for each in (make_cost_model(), trained_model))
 
 
 @pytest.mark.slow

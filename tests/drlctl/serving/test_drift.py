@@ -11,17 +11,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import LinkRange
 from drlctl.runtime.messages import Decided, DecisionOrigin, DeviceReport, LinkView, Message, NodeTelemetry, Observation
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
 from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
-from tests.drlctl.serving.world import World, device_of, rule_bundle, share_on, supervised, true_model
+from tests.drlctl.serving.world import World, device_of, make_pair, rule_bundle, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -32,7 +34,7 @@ def beyond(supervisor: Supervisor, name: str = "device") -> dict[str, float]:
 @pytest.mark.parametrize(("rate", "times"), [(1e4, (0.03, 0.12)), (2e5, (0.025, 0.025)), (1e7, (0.021, 0.0201))])
 def test_a_link_is_compared_with_the_nearest_rate_of_its_training(rate: float, times: tuple[float, float]) -> None:
     link = LinkView(rate_bytes_per_s=rate, delay_s=0.01, outstanding_bytes=0, age_s=0)
-    assert link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000) == pytest.approx(times)
+    assert link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000, 0.3) == pytest.approx(times)
 
 
 def test_the_cost_of_a_request_uses_the_expected_error() -> None:
@@ -67,6 +69,27 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
     assert world.run(3)[-1].decided_by == "policy"
     supervisor.tick(world.now_s + SILENT_S + 1)
     assert not supervisor.drift
+
+
+def after_varied_training() -> tuple[Supervisor, World]:
+    supervisor = Supervisor(prepare(rule_bundle(catalogued(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
+    return supervisor, device_of(supervisor, b"first")
+
+
+@pytest.mark.parametrize("slowdown", [0.01, 10, 1000])
+def test_after_varied_training_no_link_is_drift(slowdown: float) -> None:
+    _, world = after_varied_training()
+    ended = world.run(2)
+    world.slowdowns = {"uplink": slowdown}
+    assert {each.decided_by for each in ended + world.run(8)} == {"policy"}
+
+
+def test_far_more_requests_than_in_training_are_drift() -> None:
+    """20 requests a second, where the heaviest bursts of the training had 5."""
+    supervisor = Supervisor(prepare(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
+    world = device_of(supervisor, b"first")
+    assert world.run(6)[-1].decided_by == "fallback"
+    assert beyond(supervisor) == {"load": pytest.approx(0.25, rel=0.1)}
 
 
 def test_the_drift_of_a_lost_link_is_forgotten() -> None:

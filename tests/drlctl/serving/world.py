@@ -15,7 +15,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, TrainingConfig
 from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import (
     TIERS,
@@ -55,11 +55,12 @@ from tests.envs.profiles import make_observation, make_profile
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 
 
-def make_pair() -> Pair:
+def make_pair(varied_share: float = 0.0) -> Pair:
+    """By default without varied episodes, so that another link is drift."""
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=RATE_BYTES_PER_S), delay_s=DELAY_S)
     wan = LinkConfig(rate=ConstantRate(bytes_per_s=2_500_000), delay_s=0.0275)
-    scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan))
-    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30))
+    scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan), training=TrainingConfig(varied_share=varied_share))
+    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=30.0))
     return Pair(scenario, make_profile(scenario))
 
 
@@ -133,7 +134,7 @@ class World:
                 case Send(message=message):
                     self._send(message)
                 case LoadPolicy(ref=ref, files=files):
-                    policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift, ref.max_age_s)
+                    policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift)
                     self._perform(self.policies.on_loaded(PolicyLoaded(ref=ref, policy=policy, at_s=self.now_s)))
                 case SavePolicy():
                     self._perform(self.policies.on_saved(PolicySaved(at_s=self.now_s)))

@@ -114,7 +114,7 @@ def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> No
     assert all(f"[{number}/6]" in done.stderr for number in range(1, 7))
     simulated = result["summary"]
     live = result["live"]
-    assert (simulated["simulator"], len(simulated["policies"])) == ("vectorised", 15)
+    assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 15)
     cheapest = [name for name in simulated["policies"] if name != "learned"][:2]
     assert live["policies"].keys() == simulated["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
     assert live["policies"]["learned"]["decided_by"] == {"controller": 15}

@@ -11,8 +11,8 @@ from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, Encoder, cand
 from drlctl.envs.features.loading import LOADING_FIELDS
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import Decision
 from tests.envs.observations import to_observation
@@ -61,12 +61,12 @@ def test_it_stays_with_its_decisions() -> None:
 
 @pytest.mark.slow
 def test_where_nothing_is_told_everything_is_loaded() -> None:
-    """The feature is 0 in the vectorised simulator, which keeps all models in memory, and follows the memory in the event-driven one."""
+    """The feature is 0 in the compiled simulator, which keeps all models in memory, and follows the memory in the event-driven one."""
     scenario: Scenario = with_tier(steady(5.0, num_requests=30), "edge", model_memory_bytes=10_000_000)
     profile = with_loading(make_profile(scenario))
-    vectorised, by_events = VectorSim(scenario, profile, 2, decisions=CHOSEN), EventSim(scenario, profile, 2, decisions=CHOSEN)
+    compiled, by_events = VectorSim(scenario, profile, 2, decisions=CHOSEN), EventSim(scenario, profile, 2, decisions=CHOSEN)
     encoder = Encoder(by_events.cost_model)
-    assert not encoder.encode(vectorised.reset([1, 2])).candidates[:, :, -1].any()
+    assert not encoder.encode(compiled.reset([1, 2])).candidates[:, :, -1].any()
     first = encoder.encode(by_events.reset([1, 2])).candidates[:, :, -1]
     np.testing.assert_allclose(first, np.tile([0.0, 0.085, 0.0325], (2, 1)) / by_events.cost_model.deadline_s, rtol=1e-6)
     for _ in range(20):

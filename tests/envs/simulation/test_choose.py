@@ -11,9 +11,9 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import make_sim
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
@@ -34,8 +34,8 @@ def with_edge(**changes: Any) -> Scenario:
     return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
 
 
-def test_the_vectorised_simulator_is_preferred() -> None:
-    """The vectorised simulator is used for scenarios that it models."""
+def test_the_compiled_simulator_is_preferred() -> None:
+    """The compiled simulator is used for scenarios that it models."""
     assert simulator_class(busy_scenario()) is VectorSim
 
 

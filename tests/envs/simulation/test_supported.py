@@ -77,7 +77,7 @@ def test_keys_that_are_not_modelled_are_named(changes: dict[str, Any], key: str)
 
 @pytest.mark.parametrize(("changes", "key"), NOT_TRAINED_ON)
 def test_keys_that_training_ignores_are_named(changes: dict[str, Any], key: str) -> None:
-    """A key that only the event-driven simulator models is named only if training uses the vectorised one."""
+    """A key that only the event-driven simulator models is named only if training uses the compiled one."""
     scenario = Scenario(name="any", **changes)
     assert [text.split(" (")[0] for text in not_trained_on(scenario)] == [key]
     assert not_modelled(scenario) == ()

@@ -24,7 +24,6 @@ from drlctl.runtime.protocol.events import (
     CopyEnded,
     CopyService,
     CutOff,
-    DropHeld,
     Event,
     FileKept,
     Inspect,
@@ -36,6 +35,7 @@ from drlctl.runtime.protocol.events import (
     Note,
     PartRead,
     ReadPart,
+    RestartLinks,
     Run,
     RunBatch,
     RunMeasure,
@@ -62,13 +62,13 @@ WEIGHTS = np.zeros(100, np.float32)
 
 def upstream(address: str = "") -> Connection:
     """A connection to the node above."""
-    return Connection(None, PERIOD_S, TIMEOUT_S, "up", address.encode())
+    return Connection(PERIOD_S, TIMEOUT_S, "up", address.encode())
 
 
 def cloud(*, reuses: bool = False) -> Machine:
     """A cloud node. `reuses`: with a result cache."""
     cache = CacheConfig() if reuses else None
-    return server_of(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(None), cache=cache)
+    return server_of(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(), cache=cache)
 
 
 def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, instance: str = "") -> ServerMachine:
@@ -77,9 +77,9 @@ def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, 
         msgspec.structs.replace(make_identity("edge", max_waiting=64), instance=instance),
         HostedModels([tiny_manifest()]),
         upstream(),
-        Downstream(None),
+        Downstream(),
         cache=CacheConfig() if reuses else None,
-        neighbours=[Connection(None, PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours],
+        neighbours=[Connection(PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours],
         handover=HandoverConfig(),
         trusts=EDGES.__contains__,
     )
@@ -130,7 +130,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | Connect() | DropHeld() | Unload() | CutOff() | Note():
+            case Send() | Connect() | RestartLinks() | Unload() | CutOff() | Note():
                 return None
             case Run():
                 return self._computed(instruction, at_s)

@@ -147,7 +147,7 @@ class Network:
             self._refuse(sender, send)
         elif frozenset({sender.name, target.name}) not in self.cut and self.rng.random() >= self.loss:
             delay_s = self.rng.choice([0.0005, 0.002, 0.002, 0.02])
-            self.clock.at(max(self.clock.now_s, send.release_at_s) + delay_s, self._deliver, target, source, peer, send.frames)
+            self.clock.at(self.clock.now_s + delay_s, self._deliver, target, source, peer, send.frames)
 
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
         """The receiver, and the sender as the receiver sees it."""

@@ -45,7 +45,7 @@ class Host:
     def _handle(self, event: Event) -> None:
         for instruction in self.machine.handle(event):
             if isinstance(instruction, Send):
-                assert instruction.release_at_s == instruction.release_at_s, "a message is sent at NaN"
+                assert instruction.sending_s == instruction.sending_s, "a message takes NaN seconds"
                 assert instruction.frames, "a message cannot be encoded"
             else:
                 self._waiting.append(instruction)

@@ -28,8 +28,6 @@ from drlctl.runtime.protocol.loading.downloads import ASK_AGAIN_S
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime.distribution_helpers import (
     GRAPH_BYTES,
     WEIGHTS_BYTES,
@@ -67,17 +65,17 @@ ONE_VARIANT = WEIGHTS_BYTES + GRAPH_BYTES
 MANIFEST = stored("manifest.json", 7)
 
 
-def make(*, upstream: bool = True, max_bytes: int | None = None, down_link: EmulatedLink | None = None, max_waiting: int = 4) -> Machine:
+def make(*, upstream: bool = True, max_bytes: int | None = None, max_waiting: int = 4) -> Machine:
     """An edge without loaded models."""
     manifest = loadable_manifest()
-    up = Connection(None, period_s=0.1, timeout_s=1.0) if upstream else None
+    up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     model_memory, files = ModelMemory([manifest], max_bytes), {"tiny": MANIFEST}
     identity = make_identity("edge", max_waiting=max_waiting)
     edge = server_of(
         identity,
         HostedModels([manifest]),
         up,
-        Downstream((lambda: down_link) if down_link is not None else None),
+        Downstream(),
         manifests=files,
         model_memory=model_memory,
     )
@@ -314,7 +312,7 @@ def test_what_was_loaded_before_the_node_served_stays() -> None:
     """Preloaded segments stay loaded in all episodes."""
     model_memory = ModelMemory([loadable_manifest()], None)
     model_memory.admit([segment(1, 3, 1)], ())
-    edge = server_of(make_identity("edge"), HostedModels([loadable_manifest()]), None, Downstream(None), model_memory=model_memory)
+    edge = server_of(make_identity("edge"), HostedModels([loadable_manifest()]), None, Downstream(), model_memory=model_memory)
     assert unloads(edge.handle(start_episode(1, 1.0))) == []
     assert len(runs(give(edge, 1, 1.1))) == 1
 
@@ -380,9 +378,8 @@ def read(out: list[Instruction]) -> ReadPart:
 
 
 def test_manifests_and_chunks_are_sent_downstream() -> None:
-    """A node sends manifests by name, and parts of files by hash and offset, over the emulated link."""
-    link = EmulatedLink(ConstantRate(bytes_per_s=100.0), 0.5, 0.0, "uplink", "down")
-    edge = make(down_link=link)
+    """A node sends manifests by name, and parts of files by hash and offset."""
+    edge = make()
     edge.handle(start_episode(1, 0.5))
     (found,) = sent(edge.handle(received(ManifestQuery(model="tiny"), at_s=1.0, peer=b"device")), "down")
     assert found == ManifestFound(model="tiny", sha256=MANIFEST.sha256, num_bytes=7)
@@ -391,8 +388,7 @@ def test_manifests_and_chunks_are_sent_downstream() -> None:
     (send,) = edge.handle(PartRead(part=part, at_s=2.0, data=b"g" * 10, num_bytes=10))
     assert isinstance(send, Send)
     assert (send.peer, sent([send], "down")) == (b"device", [Chunk(sha256=GRAPH.sha256, offset=0, num_bytes=10)])
-    size = sum(len(frame) for frame in send.frames)
-    assert send.release_at_s == pytest.approx(2.0 + size / 100.0 + 0.5)
+    assert send.num_bytes == sum(len(frame) for frame in send.frames)
 
 
 def test_a_node_fetches_for_downstream_nodes() -> None:

@@ -24,7 +24,7 @@ from drlctl.runtime.messages import (
     Work,
     client_of,
 )
-from drlctl.runtime.protocol.events import CutOff, DropHeld, MeasuredRun, Note, Run, RunMeasure, Send, Undelivered
+from drlctl.runtime.protocol.events import CutOff, MeasuredRun, Note, RestartLinks, Run, RunMeasure, Send, Undelivered
 from drlctl.runtime.protocol.queue.measurements import MAX_MEASUREMENTS
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -189,7 +189,7 @@ def test_an_episode_drops_delayed_messages() -> None:
     edge = make_node()
     (passed_up,) = [item for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1)) if isinstance(item, Send) and item.target == "up"]
     drop, *others = edge.handle(start_episode(1, 1.1))
-    assert drop == DropHeld(client=client_of(passed_up.request_id))
+    assert drop == RestartLinks(client=client_of(passed_up.request_id), seed=1, zero_s=1.6, below=b"client")
     assert [type(message) for message in sent(others, "up")] == [StartEpisode, Ping]
     assert {client_of(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Measure, Submit, Work, client_of, local_id, request_id_of
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
-from drlctl.runtime.transport.links import REQUEST_ID_BITS
+from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import session_ids
 from tests.runtime.protocol_helpers import decision
 

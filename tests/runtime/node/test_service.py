@@ -79,7 +79,7 @@ def test_an_edge_is_done_when_it_has_loaded_what_fits(error: str, phase: str) ->
     """The variant that the old edge uses comes first."""
     own, new = msgspec.structs.replace(tiny_manifest(), model="own"), loadable_manifest()
     memory = ModelMemory([own], WEIGHTS_BYTES + 2 * GRAPH_BYTES)
-    edge = server_of(make_identity("edge"), HostedModels([own]), None, Downstream(None), model_memory=memory, trusts=bool)
+    edge = server_of(make_identity("edge"), HostedModels([own]), None, Downstream(), model_memory=memory, trusts=bool)
 
     def report(request_id: int = 1) -> TakenOver:
         return sent(edge.handle(received(TakeOver(request_id=request_id, source="tcp://a:1"), at_s=1.0)), "down")[0]

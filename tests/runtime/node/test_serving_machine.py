@@ -46,8 +46,8 @@ def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BA
         fixed_fractions={"tiny": {"fp32": 0.5}},
         slowdowns_above=(1.0,),
     )
-    up = Connection(None, period_s=0.1, timeout_s=1.0)
-    edge = server_of(identity, HostedModels([manifest or open_manifest()]), up, Downstream(None))
+    up = Connection(period_s=0.1, timeout_s=1.0)
+    edge = server_of(identity, HostedModels([manifest or open_manifest()]), up, Downstream())
     make.hear_from_above(edge, 0.6)
     return edge
 
@@ -170,7 +170,7 @@ def test_admission_includes_upstream_time() -> None:
 
 def test_the_least_time_above_by_hand() -> None:
     """The least time upstream consists of link delays in both directions and computing."""
-    up = Connection(None, period_s=0.1, timeout_s=1.0)
+    up = Connection(period_s=0.1, timeout_s=1.0)
     identity = msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0))
     scheduler = Scheduler(identity, HostedModels([make.tiny_manifest()]), Peers(up))
     assert scheduler.computing_above_s(decision((1, 2))) == [0.0, 0.0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.protocol.admission import CURRENT_S, USABLE_SLACK, Lag, Pace, refusal_if_late
+from drlctl.runtime.protocol.admission import CURRENT_S, USABLE_SLACK, Pace, refusal_if_late
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,3 @@ def test_old_measurements_refuse_nothing() -> None:
         pace.add(0.05, 0.01, 1.0)
         assert pace.least(1.0) > 1.0
         assert pace.least(1.1 + CURRENT_S) == is_fixed
-    lag = Lag()
-    lag.add(0.02, 1.0)
-    assert lag.expected_s(1.0) > 0.0 == lag.expected_s(1.1 + CURRENT_S)

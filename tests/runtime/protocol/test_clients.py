@@ -131,7 +131,7 @@ def test_episodes_can_start_side_by_side() -> None:
     edge = make_node()
     starts = [message for peer in (A, B) for message in sent(edge.handle(start(peer, 1.0)), "up") if isinstance(message, StartEpisode)]
     assert starts[0].client != starts[1].client
-    edge.handle(received(Ack(request_id=-1), at_s=1.05, source="up"))  # the first probe has measured the link
+    edge.handle(received(Ack(request_id=-2), at_s=1.05, source="up"))  # the last probe has measured the link
     for peer, message in zip((B, A), reversed(starts), strict=True):
         out = edge.handle(received(EpisodeStarted(seed=1, client=message.client), at_s=1.1, source="up"))
         assert messages_to(out, peer) == [EpisodeStarted(seed=1)]
@@ -183,10 +183,10 @@ def test_upstream_nodes_distinguish_equal_ids() -> None:
 
 def test_neighbours_distinguish_equal_ids() -> None:
     """Neighbours distinguish requests of two clients with the same id."""
-    neighbour = Connection(None, 0.1, 1.0, "neighbour", b"edge-1")
-    up = Connection(None, period_s=0.1, timeout_s=1.0)
+    neighbour = Connection(0.1, 1.0, "neighbour", b"edge-1")
+    up = Connection(period_s=0.1, timeout_s=1.0)
     models = HostedModels([tiny_manifest()])
-    edge: Machine = server_of(make_identity("edge"), models, up, Downstream(None), neighbours=[neighbour], handover=HandoverConfig())
+    edge: Machine = server_of(make_identity("edge"), models, up, Downstream(), neighbours=[neighbour], handover=HandoverConfig())
     hear_from_above(edge, 0.9)
     edge.handle(received(pong_of(edge), at_s=0.9, source="neighbour", peer=b"edge-1"))
     (run,) = runs(edge.handle(work(7, 1.0, (0, 3), 0, peer=A)))

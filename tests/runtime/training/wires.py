@@ -127,12 +127,12 @@ class Wires:
     # ------------------------------------------------------------ details
 
     def _boot(self, node: _Node) -> None:
-        node.upstream = Connection(None, period_s=1.0, timeout_s=1e9) if node.above else None
+        node.upstream = Connection(period_s=1.0, timeout_s=1e9) if node.above else None
         if node.upstream is not None:
             node.upstream.heard(self.at_s)
         tier = TIERS.get(node.name, "device")
         identity = Identity(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
-        node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(None), None), 1.0)
+        node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(), None), 1.0)
         node.worker = TrainingWorker(node.finished.set, lambda: 0.0, self._access)
         self.hand(node.name, SESSION, node.start)
 

@@ -107,13 +107,13 @@ class Node(Ports):
     def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
         return self._transfer("up", b"", message, payload) if self._reaches_up() else None
 
-    def up_control(self, message: Message, at_s: float) -> list[Instruction]:
+    def up_control(self, message: Message) -> list[Instruction]:
         return [Send(target="up", message=message)] if self._reaches_up() else []
 
-    def down(self, peer: bytes, message: WithPayload, payload: Payload, at_s: float) -> Sending:
+    def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
         return self._transfer("down", peer, message, payload)
 
-    def down_control(self, peer: bytes, message: Message, at_s: float) -> Send:
+    def down_control(self, peer: bytes, message: Message) -> Send:
         return Send(target="down", peer=peer, message=message)
 
     def _reaches_up(self) -> bool:

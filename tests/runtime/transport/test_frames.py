@@ -136,7 +136,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Failure(request_id=1, status="overload", message="full"), []),
     (Outcome(request_id=1, status="ok", decision=DECISION, breakdown=Breakdown(decision_s=0.1), latency_s=0.1), []),
     (DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(ended_of(1, Outcome(request_id=1, status="ok")),)), []),
-    (Rollout(present=PolicyRef(digest="0a" * 32, max_drift=2.0, max_age_s=1.0), turn=TrialTurn(number=1, is_candidates=True)), []),
+    (Rollout(present=PolicyRef(digest="0a" * 32, max_drift=2.0), turn=TrialTurn(number=1, is_candidates=True)), []),
     (BundleQuery(digest="0a" * 32), []),
     (BundleFound(digest="0a" * 32), [IMAGE.reshape(16)] * 3),
     (Ping(sequence=5), []),

@@ -12,7 +12,7 @@ from drlctl.envs.cost.comparison import plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.messages import PARTS, Decision, DecisionOrigin, Observation
+from drlctl.runtime.messages import PATH, Decision, DecisionOrigin, Observation
 from drlctl.serving.controller.history import DecisionBasis, Request
 from drlctl.serving.controller.page.snapshot import DecisionText, RequestRow, choice_of, decider_of, row_of
 
@@ -52,7 +52,7 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
     """Compute again what the policy computed for this request.  Any thread may call it."""
     origin = request.origin
     candidates = []
-    if origin is not None and request.basis is not None and origin.reason in ("policy", "drift", "stale_telemetry"):
+    if origin is not None and request.basis is not None and origin.reason in ("policy", "drift"):
         with np.errstate(all="ignore"):
             candidates = _candidates(origin, request.basis, request.ended.decision)
     return Explanation(
@@ -97,7 +97,7 @@ def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | 
         Candidate(
             choice=choice_of(model.decisions[index], model),
             is_chosen=index == chosen,
-            parts_s=[float(getattr(predicted, f"{part}_s")[0, index]) for part in PARTS[:-1]],
+            parts_s=[float(getattr(predicted, f"{part}_s")[0, index]) for part in PATH],
             latency_s=float(predicted.latency_s[0, index]),
             accuracy=1 - float(errors[index]),
             cost=float(predicted.cost[0, index]),

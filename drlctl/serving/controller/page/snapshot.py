@@ -166,5 +166,5 @@ def decider_of(request: Request) -> str:
         return {"policy": "the policy", "controller": "the policy, in the controller", "client": "the client", "nobody": "nobody"}[by]
     if request.origin is None:
         return "the fallback"
-    rule = "the queue price" if request.origin.reason in ("drift", "stale_telemetry", "non_finite") else "the fallback"
+    rule = "the queue price" if request.origin.reason in ("drift", "non_finite") else "the fallback"
     return f"{rule} ({request.origin.reason.replace('_', ' ')})"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from drlctl.agents.learned.bundle import VARIED
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
@@ -17,7 +18,8 @@ def learning_curve(data: PlotData) -> Figure | None:
     axes.plot([point.timesteps / 1e3 for point in data.curve], costs, color=palette.LEARNED, linewidth=2.0, label="learned")
     # A heuristic far above the curve would flatten it, so the legend has its cost instead.
     ceiling = max(costs) + 1.5 * (max(costs) - min(costs)) + 0.05 * abs(max(costs))
-    baselines = {"queue-price": data.curve[-1].rule_cost} | {name: cost for name, cost in data.scores.items() if name != "learned"}
+    others = {name: cost for name, cost in data.scores.items() if name != "learned" and not name.endswith(VARIED)}
+    baselines = {"queue-price": data.curve[-1].rule_cost} | others
     for name, cost in sorted(baselines.items(), key=lambda item: item[1]):
         if cost > ceiling:
             axes.plot([], [], " ", label=f"{name}: {cost:.2f}")

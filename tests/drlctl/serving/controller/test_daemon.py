@@ -66,16 +66,12 @@ def test_health_pages(shared: DaemonProcess) -> None:
 
 def test_metrics_equal_what_was_sent(running: DaemonProcess, client: Asker) -> None:
     """Metrics count each reply once, by decider and reason."""
-    limit_s = make_cost_model().peer_timeout_s
     for observation in numbered(make_observation(), 20):
-        client.ask(observation)
-    for observation in numbered(make_observation(edge__age_s=2 * limit_s), 5):
         client.ask(observation)
     for observation in numbered(make_observation(model="other"), 3):
         assert isinstance(client.ask(observation), Refused)
-    until(lambda: running.metric("drlctl_answer_seconds_count") == 28)
+    until(lambda: running.metric("drlctl_answer_seconds_count") == 23)
     assert running.metric('drlctl_answers_total{by="controller",reason="policy"}') == 20
-    assert running.metric('drlctl_answers_total{by="fallback",reason="stale_telemetry"}') == 5
     assert running.metric('drlctl_answers_total{by="nobody",reason="unknown_model"}') == 3
     assert running.status()["decisions"] == {}, "no device has said that it used an answer"
     assert running.metric("drlctl_malformed_total") == 0

@@ -78,7 +78,7 @@ def test_a_served_policy_never_stops_the_controller(tmp_path: Path) -> None:
     reasons = {}
     for name in ("Fixed", "Wrong"):
         policy = served_policy(f"rules/from_file.py:{name}")(cost_model)
-        answer = GuardedPolicy(prepare_policy(policy, cost_model, max_age_s=9.0)).answer(observation)
+        answer = GuardedPolicy(prepare_policy(policy, cost_model)).answer(observation)
         assert isinstance(answer.message, Decided)
         reasons[name] = answer.by
     assert reasons == {"Fixed": "controller", "Wrong": "fallback"}

@@ -66,7 +66,7 @@ def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pyt
         _, summary = evaluate_simulated(
             few, profile, names=["greedy", "edge-only"], num_episodes=5, root=tmp_path, ray=ray, progress=silent
         )
-        assert summary.simulator == ("event-driven" if needs_fallback else "vectorised")
+        assert summary.simulator == ("event-driven" if needs_fallback else "compiled")
         return {name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None) for name, one in summary.policies.items()}
 
     def in_turn(function: Function[object], parts: list[Part], *, ray: str, progress: Progress) -> Iterator[tuple[Part, object]]:

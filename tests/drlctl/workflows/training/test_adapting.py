@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
 from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
 from drlctl.system.status import status_of
-from drlctl.workflows.profiles.refit import mean_rate_per_s, refit
+from drlctl.workflows.profiles.refit import refit
 from drlctl.workflows.training.adapting import Learner, Schedule
 from tests.drlctl.processes import asker, daemon, until
 from tests.drlctl.serving.world import RATE_BYTES_PER_S, World, device_on, make_pair, rule_bundle, supervised, true_model

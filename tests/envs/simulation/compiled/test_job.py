@@ -1,4 +1,4 @@
-"""Tests of a concurrent training job in the vectorised simulator."""
+"""Tests of a concurrent training job in the compiled simulator."""
 
 from __future__ import annotations
 

@@ -13,10 +13,10 @@ from drlctl.envs.objective import TRAINING_TERM, Objective, cost
 from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.compiled.job_view import JobObserver
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.event_driven.batch import EventSim
+from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Outcome
@@ -24,8 +24,8 @@ from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.observations import job_view
 from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 from tests.envs.simulation.compiled.test_job import JOB
+from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 
 pytestmark = pytest.mark.slow
 
@@ -112,8 +112,8 @@ def test_the_environment_is_gymnasium_s() -> None:
     assert vector.action_masks().shape == (2, 40 + 3)
 
 
-def test_single_and_vectorised_environments_agree() -> None:
-    """The single and the vectorised environment give the same outcomes, losses and rewards."""
+def test_single_and_compiled_environments_agree() -> None:
+    """The single and the compiled environment give the same outcomes, losses and rewards."""
     sim, env, actions = make_sim(VectorSim), make_env(), np.random.default_rng(1).integers([40, 3], size=(120, 2))
     sim.reset(SEEDS)
     env.reset(seed=SEEDS[0])

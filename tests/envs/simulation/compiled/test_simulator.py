@@ -1,4 +1,4 @@
-"""Tests of the vectorised simulator; event_driven/test_exactness.py compares it with the nodes."""
+"""Tests of the compiled simulator; event_driven/test_exactness.py compares it with the nodes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.objective import Objective, cost
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
-from drlctl.runtime.errors import InvalidConfig, InvalidProfile
+from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import CellularRate
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.slow
 NUM_ENVS = 2
 SEEDS = (101, 102)
 RECEIVING = RadioPower(states=RadioStates(receive_slope_watts_per_byte_per_s=1e-6))
-"""Radio power without promotion and tail energy, which only the event-driven simulator models."""
+"""Radio power without promotion and tail energy."""
 PRICED = Objective(leakage=0.3, memory_per_byte=1e-9, uplink_per_byte=1e-6, wan_per_byte=2e-6)
 
 
@@ -56,6 +56,8 @@ def worlds() -> dict[str, Scenario]:
     """Scenarios that together use every branch of the simulator."""
     wild = CellularRate(median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.01)
     varying = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)
+    outages = CellularRate(median_bytes_per_s=2e6, fade_every_s=1.0, fade_s=0.7, fade_factor=1e-6)
+    breaking = LinkConfig(rate=outages, delay_s=0.005, jitter_s=0.002, loss=0.02)
     return {
         "congested": busy_scenario(),
         "every term priced": changed(objective=PRICED),
@@ -67,6 +69,11 @@ def worlds() -> dict[str, Scenario]:
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
         "a radio that stays awake": changed(objective=PRICED, topology__radio_power=RADIOS["lte"]),
         "a radio that often sleeps": changed(objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0),
+        "outages and loss": changed(topology__uplink=breaking, topology__wan=breaking, workload__rate_per_s=10.0),
+        "no hedging": changed(topology__uplink=breaking, topology__hedge=False, workload__rate_per_s=10.0),
+        "a device that rests": changed(
+            topology__idle_after_s=1.0, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=0.4, workload__burst_rate_per_s=0.4
+        ),
         "slow telemetry": changed(topology__telemetry_period_s=0.7),
     }
 
@@ -221,10 +228,13 @@ def test_the_catalogue_is_the_default() -> None:
 
 
 def test_impossible_demands_are_refused() -> None:
-    """Too many requests, a wrong number of seeds, and a profile without the split raise errors."""
+    """Wrong actions, a wrong number of seeds, and a profile without the split raise errors."""
     profile: Profile = make_profile()
-    with pytest.raises(InvalidConfig, match="fewer environments"):
-        VectorSim(changed(workload__num_requests=100_000), profile, 256, decisions=valid_decisions(profile))
+    sim = VectorSim(busy_scenario(), profile, 2, pool_size=1)
+    sim.reset(SEEDS)
+    for actions in ([0], [0, -1], [0, len(sim.decisions)]):
+        with pytest.raises(InvalidDecision, match="expected 2 actions"):
+            sim.step(np.array(actions))
     with pytest.raises(ValueError, match="one seed for each"):
         VectorSim(busy_scenario(), profile, 2, decisions=valid_decisions(profile)).reset([1])
     with pytest.raises(InvalidProfile, match="no accuracy"):

@@ -54,7 +54,7 @@ def without_overheads(profile: Profile) -> Profile:
 
 
 def with_free_results(scenario: Scenario) -> Scenario:
-    """Links on which results do not wait for each other, as in the vectorised simulator."""
+    """Links on which results do not wait for each other, as in the compiled simulator."""
     topology = scenario.topology
     links = {name: msgspec.structs.replace(getattr(topology, name), down_rate=_AT_ONCE) for name in ("uplink", "wan")}
     return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, **links))

@@ -1,4 +1,4 @@
-"""Tests that the vectorised simulator equals the nodes' own state machines where it models everything."""
+"""Tests that the compiled simulator equals the nodes' own state machines where it models everything."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from drlctl.runtime.transport.link_rates import ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, with_difficulty, with_files
-from tests.envs.simulation.event_driven.episodes import run_episode, with_free_results, without_overheads
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
 from tests.envs.simulation.compiled.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
-from tests.envs.simulation.compiled.test_simulator import run_episode as run_vectorised
+from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
+from tests.envs.simulation.event_driven.episodes import run_episode, with_free_results, without_overheads
 
 pytestmark = pytest.mark.slow
 
@@ -40,33 +40,33 @@ FUTURE = (
     "neighbours_load",
     "mean_neighbours_load",
 )
-"""Observed fields for which the vectorised simulator uses the exit that will be taken, and a device the decided one."""
+"""Observed fields for which the compiled simulator uses the exit that will be taken, and a device the decided one."""
 
 
 NUM_REQUESTS = 120
 PATIENT_S = 60.0
-"""A deadline with which no request is refused. Nodes refuse by expected durations, and the vectorised simulator by those that follow."""
+"""A deadline with which no request is refused. Nodes refuse by expected durations, and the compiled simulator by those that follow."""
 
 
 def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], unlike: tuple[str, ...] = ()) -> None:
     """Compare latencies, costs and all observed fields except `unlike`."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
-    vectorised = run_vectorised(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
+    compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
-        assert vectorised.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
-        np.testing.assert_allclose(vectorised.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-9)
+        assert compiled.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
+        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-9)
         costs = [cost(scenario.objective, outcome) for outcome in outcomes]
-        np.testing.assert_allclose(vectorised.cost[:, env], costs, rtol=0, atol=1e-8)
+        np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-8)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
         by_nodes = RawState.from_observations(observations)
         # A device does not observe requests that it refuses at once, so they are not in its trends.
         trends = RAW_FIELDS[TREND_ROWS] if by_nodes.num_in_flight.max() >= scenario.topology.max_in_flight else ()
-        check_observed(vectorised.observed[begun, :, env], by_nodes.matrix.T[begun], (*unlike, *trends))
+        check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], (*unlike, *trends))
         if job is not None and by_nodes.job is not None:
-            np.testing.assert_allclose(vectorised.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
-            assert vectorised.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
+            np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
+            assert compiled.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
 
 
 def shortened(scenario: Scenario) -> Scenario:
@@ -77,7 +77,7 @@ def shortened(scenario: Scenario) -> Scenario:
 def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ...]) -> None:
     """Check that each field agrees in at least 98 % of the observations, except the age of link estimates.
 
-    Some estimates differ, because nodes measure links before an episode, and the vectorised simulator at its start.
+    Some estimates differ, because nodes measure links before an episode, and the compiled simulator at its start.
     """
     agree = np.isclose(ours, by_nodes, rtol=1e-4, atol=1e-6)
     rows = [row for row, name in enumerate(RAW_FIELDS) if name not in (*unlike, "uplink_age_s", "wan_age_s")]
@@ -136,8 +136,8 @@ def test_overheads_add_up() -> None:
     scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
     decisions = valid_decisions(profile, TECHNIQUES)
     actions = random_actions(len(decisions), NUM_REQUESTS)
-    vectorised = run_vectorised(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
+    compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
         outcomes = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]]).outcomes
         ours = np.array([outcome.latency_s for outcome in outcomes])
-        assert np.isclose(ours, vectorised.latency_s[:, env], rtol=0, atol=1e-9).mean() > 0.9
+        assert np.isclose(ours, compiled.latency_s[:, env], rtol=0, atol=1e-9).mean() > 0.9

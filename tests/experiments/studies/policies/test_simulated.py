@@ -60,7 +60,7 @@ def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
     policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), catalogued(*short))
     together, one_by_one = (simulate(*short, {name: [each]}, SEEDS, policy) for each in (policy, OneByOne(policy)))
-    assert (together.simulator, one_by_one.simulator) == ("vectorised", "event-driven")
+    assert (together.simulator, one_by_one.simulator) == ("compiled", "event-driven")
     for column, values in together.results[name].columns.items():
         assert values == pytest.approx(one_by_one.results[name].columns[column], abs=1e-6), column
 
@@ -83,7 +83,7 @@ class Observing(Greedy):
 
 @pytest.mark.slow
 def test_all_policies_run_in_the_same_simulator() -> None:
-    """Copies of greedy that the vectorised simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
+    """Copies of greedy that the compiled simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
     scenario, profile = resolve("congested", None)
     scenario = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=30))
     catalogue = catalogued(scenario, profile)
@@ -100,12 +100,12 @@ def test_all_policies_run_in_the_same_simulator() -> None:
 
 @pytest.mark.slow
 def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the vectorised one runs the episodes in several groups."""
+    """Also if the compiled one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)
     scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
     bound = Clairvoyant(scenario, short.profile, catalogued(*short).decisions, SEEDS)
     fast, slow = (simulate(*short, {"bound": [bound]}, SEEDS, bound, event_driven=flag) for flag in (False, True))
-    assert (fast.simulator, slow.simulator) == ("vectorised", "event-driven")
+    assert (fast.simulator, slow.simulator) == ("compiled", "event-driven")
     assert fast.results["bound"].columns["cost"] == pytest.approx(slow.results["bound"].columns["cost"], abs=1e-6)
 
 
@@ -124,7 +124,7 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
         "lucky": trained(0.5 * costs, 0.8 * costs, 1.1 * costs),
     }
     info = msgspec.structs.replace(INFO, seeds=tuple(range(100)), reference="greedy")
-    summary = summarise(info, short.scenario, results, simulator="vectorised")
+    summary = summarise(info, short.scenario, results, simulator="compiled")
     steady, lucky, greedy = (summary.policies[name].difference for name in ("steady", "lucky", "greedy"))
     assert greedy is None
     assert steady is not None
@@ -136,5 +136,5 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     assert conclude(summary).caveats[0].startswith("SIMULATED")
     stream = io.StringIO()
     print_report(policies_report(summary, short.scenario.objective), stream, wide=True)
-    assert "100 episodes of 60 requests, SIMULATED, all policies in the vectorised simulator" in stream.getvalue()
+    assert "100 episodes of 60 requests, SIMULATED, all policies in the compiled simulator" in stream.getvalue()
     assert "-20.0% (-20.0% to -20.0%)" in scenarios_grid([summary, summary]).column(2)

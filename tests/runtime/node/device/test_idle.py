@@ -70,12 +70,13 @@ def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(
 def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_is_noticed_in_time(
     idle: DeviceMachine, deadline_s: float, waits_s: float
 ) -> None:
-    """It waits for two thirds of the spare time, and at most 3 s longer than usual."""
+    """It waits for two thirds of the spare time, and at most 3 s longer than usual.  It may hedge before that."""
     idle.handle(submit(1, 100.0, deadline_s=deadline_s))
     run(idle, 100.0, 100.0 + waits_s - 0.1, edge_answers=False)
-    assert idle.node.counters["decided_again"] == 0
+    assert len(idle.node.telemetry(100.0)) > 1
     run(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1, edge_answers=False)
-    assert idle.node.counters["decided_again"] == 1
+    assert len(idle.node.telemetry(100.0)) == 1
+    assert idle.node.counters["decided_again"] + idle.node.counters["overdue"] == 1
 
 
 def test_without_that_time_the_first_request_stays_on_the_device(idle: DeviceMachine) -> None:

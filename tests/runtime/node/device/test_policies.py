@@ -47,7 +47,7 @@ class FixedPolicy:
 
     @property
     def ref(self) -> PolicyRef:
-        return PolicyRef(digest=self.character * 64, max_drift=2.0, max_age_s=1.0)
+        return PolicyRef(digest=self.character * 64, max_drift=2.0)
 
     def decide(self, observation: Observation) -> OwnDecision:
         return OwnDecision(self.decision, self.reason, 0.001)

@@ -159,14 +159,11 @@ def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threadin
     """One client's delayed messages can be dropped, and others keep their times and order."""
     line = DelayLine(woken.set)
     now_s = time.perf_counter()
-    first, second = (
-        Send(target="up", message=Leaving(), release_at_s=now_s + wait_s, request_id=request_id)
-        for wait_s, request_id in ((0.05, -2), (0.1, local_id(2, 1)))
-    )
+    first, second = (Send(target="up", message=Leaving(), request_id=request_id) for request_id in (-2, local_id(2, 1)))
     for wait_s in (0.0, 0.06, 0.09):
-        line.hold(Send(target="up", message=Leaving(), release_at_s=now_s + wait_s, request_id=local_id(1, 1)))
-    line.hold(second)
-    line.hold(first)
+        line.hold(Send(target="up", message=Leaving(), request_id=local_id(1, 1)), now_s + wait_s)
+    line.hold(second, now_s + 0.1)
+    line.hold(first, now_s + 0.05)
     line.drop(1)
     try:
         while len(line.released) < 2:

@@ -15,9 +15,10 @@ from drlctl.runtime.protocol.loading.uploads import Uploads
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.transport.emulated_link import EmulatedLink
 from drlctl.runtime.transport.frames import unseal
 from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.runtime.transport.links import EmulatedLink
+from drlctl.runtime.transport.tcp_model import Line
 from tests.runtime.distribution_helpers import sha256
 from tests.runtime.protocol_helpers import sent
 
@@ -30,10 +31,11 @@ class Shop:
     """A node that fetches files and one that has them, connected by an emulated link."""
 
     def __init__(self, bytes_per_s: float) -> None:
-        up = Connection(EmulatedLink(ConstantRate(), DELAY_S, 0.0, "uplink", "up"), 0.1, math.inf)
+        up = Connection(0.1, math.inf)
         up.heard(0.0)
         self.fetching = Downloads(Peers(up))
-        down = Downstream(lambda: EmulatedLink(ConstantRate(bytes_per_s=bytes_per_s), DELAY_S, 0.0, "uplink", "down"))
+        self._link = EmulatedLink(ConstantRate(bytes_per_s=bytes_per_s), Line(DELAY_S), "uplink", "down", 0.1)
+        down = Downstream()
         down.is_node(b"device", 0.0)
         self._sharing = Uploads({}, Peers(), down, Downloads(Peers()))
         self._sends: list[tuple[float, int, Send]] = []
@@ -44,7 +46,8 @@ class Shop:
         for item in out:
             match item:
                 case Send():
-                    heapq.heappush(self._sends, (item.release_at_s, next(self._order), item))
+                    arrives_at_s = self._link.send_payload(-1, item.num_bytes, at_s) if item.num_bytes else at_s + DELAY_S
+                    heapq.heappush(self._sends, (arrives_at_s, next(self._order), item))
                 case KeepFile(sha256=name):
                     self.num_kept += 1
                     self.perform(self.fetching.on_kept(FileKept(sha256=name, at_s=at_s)), at_s)
@@ -100,7 +103,7 @@ def test_files_wait_for_their_turn() -> None:
 
 def test_a_file_that_is_too_large_to_be_distributed_is_refused() -> None:
     """A request for a file above the size limit is refused."""
-    sharing = Uploads({}, Peers(), Downstream(None), Downloads(Peers()))
+    sharing = Uploads({}, Peers(), Downstream(), Downloads(Peers()))
     part = ReadPart(peer=b"device", sha256=sha256(b"x"), offset=0)
     out = sharing.on_part_read(PartRead(part=part, at_s=1.0, data=bytes(CHUNK_BYTES), num_bytes=MAX_FILE_BYTES + 1))
     (answer,) = sent(out, "down")

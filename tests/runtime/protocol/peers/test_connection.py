@@ -6,18 +6,16 @@ import pytest
 
 from drlctl.runtime.messages import Ping, Pong
 from drlctl.runtime.protocol.events import ConnectionChanged, Send
-from drlctl.runtime.protocol.peers.connection import PROBE_AFTER_S, Connection
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
-from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime.protocol_helpers import features, work
 
 TIMEOUT_S = 1.0
 
 
-def connection(link: EmulatedLink | None = None) -> Connection:
-    return Connection(link, period_s=0.1, timeout_s=TIMEOUT_S)
+def connection() -> Connection:
+    return Connection(period_s=0.1, timeout_s=TIMEOUT_S)
 
 
 def give(up: Connection, request_id: int, at_s: float) -> int:
@@ -30,40 +28,47 @@ def probes(sends: list[Send]) -> list[Ping]:
     return [message for message, tensors in read if isinstance(message, Ping) and tensors]
 
 
-def test_the_timeout_on_an_emulated_link_starts_at_arrival() -> None:
-    """On an emulated link, a transfer counts as lost TIMEOUT_S after its arrival."""
-    up = connection(EmulatedLink(ConstantRate(bytes_per_s=1000.0), 0.1, 0.0, "uplink", "up"))
-    num_bytes = give(up, 7, 1.0)
-    lands_at_s = 1.0 + num_bytes / 1000.0 + 0.1
-    up.tick(lands_at_s + TIMEOUT_S - 0.01)
-    assert up.outstanding_bytes == num_bytes
-    up.tick(lands_at_s + TIMEOUT_S + 0.11)
-    assert (up.outstanding_bytes, up.unacknowledged_bytes(7)) == (0, 0)
-
-
-def test_the_timeout_on_a_real_link_allows_for_earlier_transfers() -> None:
-    """On a real link, the timeout of a transfer allows for earlier transfers."""
-    up = connection()
-    num_bytes = give(up, 1, 0.0)
-    assert give(up, 2, 0.0) == num_bytes
-    up.on_ack(1, 0.9)
-    up.tick(1.8 + TIMEOUT_S - 0.01)
-    assert up.outstanding_bytes == num_bytes
-    up.tick(1.8 + TIMEOUT_S + 0.11)
-    assert up.outstanding_bytes == 0
-
-
-def test_a_lost_transfer_does_not_end_probing() -> None:
-    """After a lost transfer, the link is still probed."""
-    up, at_s = connection(), 1.0
-    give(up, 7, at_s)
-    sent: list[Ping] = []
-    while not sent:
-        at_s += 0.1
-        assert at_s < 2 * PROBE_AFTER_S, "no probe is sent"
+def answer(up: Connection, sends: list[Send], at_s: float) -> None:
+    """The pings among the messages are answered."""
+    for message in (send.message for send in sends):
+        assert isinstance(message, Ping)
         up.heard(at_s)
-        sent = probes(up.tick(at_s))
-    assert at_s > 1.0 + TIMEOUT_S
+        up.on_pong(Pong(sequence=message.sequence, nodes=()), at_s)
+
+
+def test_a_transfer_is_awaited_however_slow_the_link_is() -> None:
+    """So its acknowledgement measures a rate that has dropped a thousand times."""
+    up = connection()
+    num_bytes = give(up, 7, 1.0)
+    for tenth in range(100):
+        up.tick(1.0 + tenth / 10)
+    assert up.outstanding_bytes == num_bytes
+    up.on_ack(7, 11.0)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 10)
+
+
+def test_a_transfer_is_lost_if_a_later_ping_is_answered() -> None:
+    """The link is then probed again."""
+    up = connection()
+    earlier = up.tick(1.0)
+    num_bytes = give(up, 7, 1.05)
+    later = up.tick(1.1)
+    answer(up, earlier, 1.12)
+    assert up.outstanding_bytes == num_bytes
+    answer(up, later, 1.13)
+    assert up.outstanding_bytes == 0
+    assert len(probes(up.tick(1.25))) == 1
+
+
+def test_a_probe_from_before_an_episode_measures_nothing() -> None:
+    """It has waited in an outage of another trace."""
+    up = connection()
+    old = up.probe(1.0)
+    up.restart(0, is_guest=False)
+    new = up.probe(3.0)
+    answer(up, [new], 3.001)
+    answer(up, [old], 3.5)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(new.num_bytes / 0.001)
 
 
 def test_an_acknowledgement_in_time_measures_the_link() -> None:
@@ -72,7 +77,7 @@ def test_an_acknowledgement_in_time_measures_the_link() -> None:
     num_bytes = give(up, 7, 1.0)
     up.tick(1.4)
     up.on_ack(7, 1.5)
-    assert up.estimator.rate_bytes_per_s == pytest.approx(num_bytes / 0.5)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 0.5)
     assert up.outstanding_bytes == 0
 
 
@@ -85,7 +90,7 @@ def test_a_delay_longer_than_the_timeout_is_measured() -> None:
     message, _ = from_frames(first.frames)
     assert isinstance(message, Ping)
     assert not up.on_pong(Pong(sequence=message.sequence, nodes=()), 2.2), "it answers a ping, no probe"
-    assert up.estimator.delay_s == pytest.approx(0.6)
+    assert up.estimate.delay_s == pytest.approx(0.6)
 
 
 def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = range(0)) -> float | None:
@@ -103,7 +108,7 @@ def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = 
 
 def test_a_silent_node_is_lost_after_three_heartbeats() -> None:
     """The third is late by a fifth of a period."""
-    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    up = Connection(period_s=0.1, timeout_s=0.32)
     lost_s = listen(up, 2.0, answer_until_s=1.05)
     assert lost_s == pytest.approx(1.32, abs=0.02)
     assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost"]
@@ -111,7 +116,7 @@ def test_a_silent_node_is_lost_after_three_heartbeats() -> None:
 
 def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
     """Its late answers to the pings are no round-trip times."""
-    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    up = Connection(period_s=0.1, timeout_s=0.32)
     pings: list[int] = []
     for at_ms in range(1000, 5000, 10):
         for send in up.tick(at_ms / 1000):
@@ -121,12 +126,12 @@ def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
             up.heard(at_ms / 1000)
             up.on_pong(Pong(sequence=pings.pop(0), nodes=()), at_ms / 1000)
     assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost", "a node is reachable"]
-    assert up.estimator.deviation_s < 0.01
+    assert up.estimate.deviation_s < 0.01
 
 
 def test_time_in_which_this_process_did_not_run_is_no_silence() -> None:
     """A busy host delays both sides."""
-    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    up = Connection(period_s=0.1, timeout_s=0.32)
     assert listen(up, 3.0, answer_until_s=3.0, busy=range(1005, 2500)) is None
 
 
@@ -146,7 +151,7 @@ def test_a_closed_connection_loses_the_node_at_once() -> None:
 
 def test_a_message_on_its_way_is_no_silence() -> None:
     """A slow link carries a large answer for longer than the timeout."""
-    up = Connection(None, period_s=0.1, timeout_s=0.32)
+    up = Connection(period_s=0.1, timeout_s=0.32)
     up.heard(1.0)
     for tenth in range(20):
         at_s = 1.0 + tenth / 10

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -37,8 +36,6 @@ from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose, neighbour_finish_s
-from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.runtime.transport.links import EmulatedLink
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -63,16 +60,14 @@ WAY_S = 164e-6
 """Time to send a 4-byte image and its header at 1 MB/s."""
 
 
-def make_edge(
-    *names: bytes, handover: HandoverConfig | None = ON, max_waiting: int = 4, make_beside: Callable[[], EmulatedLink] | None = None
-) -> ServerMachine:
+def make_edge(*names: bytes, handover: HandoverConfig | None = ON, max_waiting: int = 4) -> ServerMachine:
     """An edge with a cloud upstream and idle neighbours."""
     edge = server_of(
         make.make_identity("edge", max_waiting=max_waiting),
         HostedModels([make.tiny_manifest()]),
-        Connection(None, period_s=0.1, timeout_s=1.0),
-        Downstream(None, make_beside),
-        neighbours=[Connection(None, 0.1, 1.0, "neighbour", name) for name in names],
+        Connection(period_s=0.1, timeout_s=1.0),
+        Downstream(),
+        neighbours=[Connection(0.1, 1.0, "neighbour", name) for name in names],
         handover=handover,
     )
     make.hear_from_above(edge, 0.9)
@@ -268,20 +263,6 @@ def test_work_is_offloaded_once() -> None:
     assert isinstance(up, Work)
     assert up.handed_over
     assert edge.node.counters["from_neighbours"] == 1
-
-
-def test_answers_to_a_neighbour_take_the_neighbour_link() -> None:
-    """Messages to a neighbour are delayed as the link between edges."""
-    edge = make_edge(make_beside=lambda: EmulatedLink(ConstantRate(), 0.02, 0.0, "neighbour", "down"))
-    ping = edge.handle(received(Ping(sequence=1, beside=True), at_s=1.0, peer=b"neighbour"))
-    taken = edge.handle(handed(1, 1.1))
-    done = edge.handle(computed(1, 1.1, 1.2, [LOGITS]))
-    for out, at_s in ((ping, 1.0), (taken, 1.1), (done, 1.2)):
-        (send,) = [item for item in out if isinstance(item, Send)]
-        assert (send.target, send.peer) == ("down", b"neighbour")
-        assert at_s + 0.02 <= send.release_at_s < at_s + 0.021
-    (own,) = [item for item in edge.handle(work(2, 2.0, (0, 3), 0)) if isinstance(item, Send)]
-    assert own.release_at_s == 0.0
 
 
 # ---------------------------------------------------------------- answers

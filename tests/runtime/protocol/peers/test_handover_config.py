@@ -10,6 +10,7 @@ from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import HostedModels
@@ -78,4 +79,4 @@ def test_an_edge_pings_each_of_its_neighbours_over_the_neighbour_link() -> None:
     assert isinstance(machine, ServerMachine)
     pings = [item for item in machine.handle(tick(1.0)) if isinstance(item, Send)]
     assert [(ping.target, ping.peer) for ping in pings] == [("neighbour", b"tcp://a:1"), ("neighbour", b"tcp://b:2")]
-    assert [ping.release_at_s for ping in pings] == pytest.approx([1.002, 1.002])
+    assert [EmulatedLinks(config).arrives_at_s(ping, 1.0) for ping in pings] == pytest.approx([1.002, 1.002], abs=1e-4)

@@ -13,7 +13,6 @@ from drlctl.runtime.messages import NodeTelemetry, Pong, Trends
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reports.trends import next_trends
-from drlctl.runtime.transport.links import LinkEstimator
 
 
 def test_trends_by_hand() -> None:
@@ -51,7 +50,7 @@ def test_an_absurd_report_is_forgotten() -> None:
 
 def test_the_latest_report_of_a_queue_counts() -> None:
     """An acknowledgement replaces the edge's queue and not the cloud's, until the next heartbeat."""
-    up = Connection(None, period_s=1.0, timeout_s=10.0)
+    up = Connection(period_s=1.0, timeout_s=10.0)
     pong = Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5), NodeTelemetry(tier="cloud", backlog_s=0.1)))
     up.heard(1.0)
     up.on_pong(pong, 1.0)
@@ -62,22 +61,9 @@ def test_the_latest_report_of_a_queue_counts() -> None:
     assert up.telemetry(2.0) == pong.nodes
 
 
-def test_an_acknowledgement_is_late_by_hand() -> None:
-    """It is due after the round trip and the sending time, and that of a queued payload one sending time after the one before."""
-    link = LinkEstimator()
-    link.on_pong(0.02)
-    for transfer_id in (1, 2):
-        link.on_sent(transfer_id, 100_000, 1.0, sending_s=0.2)
-    assert [link.overdue_s(at_s) for at_s in (1.1, 1.2)] == pytest.approx([0.0, 0.08])  # at the first estimate, 1 MB/s
-    link.on_ack(1, 1.22)
-    assert [link.overdue_s(at_s) for at_s in (1.4, 1.5)] == pytest.approx([0.0, 0.08])
-    link.on_ack(2, 1.5)
-    assert link.overdue_s(9.0) == 0.0
-
-
 def test_each_device_learns_the_load_of_the_others() -> None:
     """Its own work does not count, a client's does, and a probe does not start a new count."""
-    down = Downstream(None)
+    down = Downstream()
     for peer in (b"a", b"b"):
         down.is_node(peer, 0.0)
     for peer, work_s in ((b"a", 0.1), (b"b", 0.2), (b"client", 0.05)):

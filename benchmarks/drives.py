@@ -1,0 +1,106 @@
+"""Measured drives for links.py: their rates, and the policies that are compared on them, with their simulated costs."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import tuned_factors
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.pairing import pair
+from drlctl.envs.scenario import Scenario, read_scenario
+from drlctl.envs.workload import DrawnRequests, draw_requests
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.messages import Decision, Outcome
+from drlctl.runtime.profiling.profile import load_profile
+from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import TraceRate, draw_trace
+
+NUM_DRIVES, NUM_REQUESTS, DRIVE_S, STEP_S = 3, 200, 60.0, 0.5
+LEAST_MBIT, MOST_MBIT = 0.01, 100.0
+"""The rates that the kernel and the wire can play."""
+SEED, SPLIT = 1, "test"
+
+
+def write_drives(traces: Path, folder: Path) -> list[TraceRate]:
+    """The first minute of the first uplinks in the file, of different groups, whose median is 1 to 15 Mbit/s; a file for each."""
+    drives: dict[str, TraceRate] = {}
+    grid_s = np.arange(0, DRIVE_S + STEP_S, STEP_S)
+    with gzip.open(traces) as lines:
+        for trace in map(json.loads, lines):
+            at_s = np.array(trace["t"]) - trace["t"][0]
+            mbit = np.interp(grid_s[:, None] + np.arange(5) * STEP_S / 5, at_s, trace["mbps"]).mean(1).clip(LEAST_MBIT, MOST_MBIT)
+            if trace["direction"] == "up" and at_s[-1] > DRIVE_S and 1 < np.median(mbit) < 15 and trace["group"] not in drives:
+                path = folder / f"drive-{len(drives) + 1}.jsonl"
+                path.write_text(json.dumps({"t": grid_s.tolist(), "mbps": mbit.tolist()}))
+                drives[trace["group"]] = TraceRate(path=str(path))
+            if len(drives) == NUM_DRIVES:
+                return list(drives.values())
+    sys.exit(f"error: {traces} has fewer than {NUM_DRIVES} such uplinks")
+
+
+def rates_of(drive: TraceRate, seed: int) -> np.ndarray:
+    """Bytes per second on the grid of link_rates.py, as the simulators have them in the episode of this seed."""
+    return draw_trace(drive, seed, "uplink", "up")
+
+
+class Contender(NamedTuple):
+    """A policy: a bundle for the controller, or a decision for the client."""
+
+    path: Path | None = None
+    bundle: Bundle | None = None
+    decision: Decision | None = None
+
+
+class DriveComparison:
+    """The site in `work` with its trained bundle.  The rule is tuned, and the fixed decisions are chosen, on all uplinks in `traces`."""
+
+    def __init__(self, work: Path, keys: Path, traces: Path) -> None:
+        scenario = read_scenario(work / "site.toml")
+        scenario = replace(scenario, workload=replace(scenario.workload, num_requests=NUM_REQUESTS))
+        self._scenario, self._profile = pair(scenario, load_profile(work / "site.json"))
+        self._comparer = RequestComparer(build_cost_model(self._profile, self._scenario, split=SPLIT))
+        self.all_traces = TraceRate(path=str(traces), direction="up")
+        learned = load_bundle(work / "train" / "bundle")
+        model = learned.manifest.cost_model
+        factors = tuned_factors(self._on(self.all_traces), self._profile, model.decisions)
+        rule = replace(learned.as_rule(), manifest=replace(learned.manifest, cost_model=replace(model, queue_factors=factors)))
+        self.contenders = {
+            "learned": Contender(work / "train" / "bundle", learned),
+            "tuned rule": Contender(work / "rule", save_bundle(rule, work / "rule", Keyring(keys).own)),
+            "device-only": self._best_fixed([each for each in model.decisions if each.cuts[0] == self._profile.end(each)]),
+            "edge-only": self._best_fixed([each for each in model.decisions if each.cuts == (0, self._profile.end(each))]),
+        }
+
+    def _on(self, rate: TraceRate, *, hedge: bool = True) -> Scenario:
+        uplink = LinkConfig(rate=rate, delay_s=self._profile.uplink.delay_s)
+        return replace(self._scenario, topology=replace(self._scenario.topology, uplink=uplink, hedge=hedge))
+
+    def _best_fixed(self, decisions: list[Decision]) -> Contender:
+        contenders = [Contender(decision=decision) for decision in decisions]
+        return min(contenders, key=lambda contender: self.simulated_costs(contender, self.all_traces, SEED, 32).mean())
+
+    def requests(self, seed: int, num_examples: int) -> DrawnRequests:
+        return draw_requests(self._scenario.workload, seed, num_examples)
+
+    def simulated_costs(self, contender: Contender, rate: TraceRate, first_seed: int, num_episodes: int) -> np.ndarray:
+        """Mean cost of a request in each episode.  A device does not hedge what its client has decided."""
+        policy = BundlePolicy(contender.bundle) if contender.bundle is not None else Static("fixed", contender.decision)
+        scenario = self._on(rate, hedge=contender.decision is None)
+        return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).costs_of(policy)
+
+    def live_cost(self, outcomes: list[Outcome]) -> float:
+        """Mean cost of a request.  As in the simulated one, an answer is wrong with the error rate of its decision."""
+        return float(np.mean([self._comparer.cost(ended_of(0, outcome)) for outcome in outcomes]))

@@ -1,0 +1,93 @@
+"""Tests of requests that a device computes itself while the answer from above is overdue."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status
+from drlctl.runtime.node.device.hedging import backup_decisions, choose_backup, hedge_at_s
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Run
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
+
+TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
+DEADLINE_S = 0.5
+HEDGE_AT_S = (1.25 + 1.5 - 1.25 * 0.031) / 2
+"""The edge has reported a backlog of 0.25 s, and the device needs 31 ms."""
+
+
+def outcome_in(out: list[Instruction]) -> Outcome:
+    (outcome,) = sent(out, "down")
+    assert isinstance(outcome, Outcome)
+    return outcome
+
+
+def overdue() -> tuple[DeviceMachine, Run]:
+    """A device that has sent a request at 1 s, and has begun to compute it too."""
+    device = make_device(fallback=lambda _: TO_EDGE)
+    device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
+    assert not runs(pass_time(device, 1.0, HEDGE_AT_S - 0.001))
+    (run,) = runs(pass_time(device, HEDGE_AT_S - 0.001, HEDGE_AT_S + 0.001))
+    assert (run.start, run.stop, device.node.counters["overdue"]) == (0, 3, 1)
+    return device, run
+
+
+def result(device: DeviceMachine, at_s: float) -> list[Instruction]:
+    return device.handle(received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS], at_s=at_s, source="up"))
+
+
+def test_the_devices_answer_counts_if_it_is_first() -> None:
+    device, run = overdue()
+    outcome = outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])))
+    assert (outcome.status, outcome.decision, outcome.latency_s) == ("ok", ON_DEVICE, pytest.approx(0.4))
+    assert outcome.link_bytes[0] > 0
+    assert not sent(result(device, 1.41), "down")
+
+
+def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None:
+    plain = make_device(fallback=lambda _: TO_EDGE)
+    plain.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
+    sending_joules = outcome_in(result(plain, 1.1)).energy_joules
+    device, run = overdue()
+    outcome = outcome_in(result(device, 1.38))
+    assert (outcome.status, outcome.decision, outcome.latency_s) == ("ok", TO_EDGE, pytest.approx(0.38))
+    assert outcome.breakdown.total_s() == pytest.approx(0.38)
+    assert outcome.energy_joules == pytest.approx(sending_joules + 2.0 * (1.38 - HEDGE_AT_S))
+    assert not sent(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])), "down")
+    assert not device.requests
+
+
+@pytest.mark.parametrize("status", ["overload", "deadline", "peer_lost", "internal", None])
+def test_nothing_from_above_ends_the_devices_computation(status: Status | None) -> None:
+    device, run = overdue()
+    closed = ConnectionChanged(source="up", change="closed", at_s=1.37)
+    out = device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.37, source="up") if status else closed)
+    assert not sent(out, "down")
+    assert not runs(out)
+    assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
+
+
+def test_a_clients_own_decision_is_kept() -> None:
+    device = make_device()
+    device.handle(submit(1, 1.0, TO_EDGE, DEADLINE_S))
+    out = pass_time(device, 1.0, 1.55)
+    assert not runs(out)
+    assert outcome_in(out).status == "deadline"
+
+
+def test_the_device_does_not_begin_before_the_answer_is_overdue() -> None:
+    assert hedge_at_s(0.2, 0.16, 1.0) == pytest.approx(0.5)
+    assert hedge_at_s(0.81, 0.16, 1.0) == math.inf
+
+
+def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
+    manifest = tiny_manifest()
+    full = replace(manifest.variants["fp32"], accuracy={"validation": (0.5, 0.9)})
+    fast = replace(full, stage_reference_s=(0.004,) * 3, accuracy={"validation": (0.6, 0.8)})
+    useless = replace(full, accuracy={"validation": (0.5, 0.85)})
+    backups = backup_decisions(replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless}))
+    assert [(each.variant, each.exit) for each in backups] == [("fp32", 1), ("int8", 1)]
+    assert [choose_backup([0.3, 0.1], wait_s, left_s) for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))] == [0, 1, 1]
