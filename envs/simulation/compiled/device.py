@@ -112,7 +112,7 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
     constants = env.constants
     uplink = env.hops[UPLINK]
     num_bytes = hops.bytes_of(request, UPLINK)
-    sending_s = min(num_bytes / uplink.estimate.rate_bytes_per_s, request.expires_at_s[DEVICE] - env.now_s)
+    sending_s = num_bytes / uplink.estimate.rate_bytes_per_s
     request.was_sent = True
     request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s + transmit(env, sending_s)
     if constants.hedge:
@@ -179,6 +179,7 @@ def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:
     request.is_answered = is_answered
     request.duration_s = env.now_s - request.arrival_s
     env.num_open -= 1
+    env.used_at_s = env.now_s
     _skip_ended(world)
 
 

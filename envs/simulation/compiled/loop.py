@@ -10,15 +10,14 @@ from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, servers, state, workers
 from drlctl.envs.simulation.compiled.events import request_of, schedule, take_event
-from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, UPLINK, WAN, Demand, Environment, ScheduledEvent, World, Worlds
+from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, UPLINK, WAN, Demand, ScheduledEvent, World, Worlds
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, AGGREGATED = 1, 2, 4, 8
 """The reasons for an early return, as bits."""
-_DEADLINE, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(6)
-_TICK = _WORKER + 3
-"""What happens next. Workers and ticks have one number for each tier and hop."""
+_DEADLINE, _UPLINK_TICK, _WAN_TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(8)
+"""What happens next. The workers of edge and cloud have the two numbers after these."""
 
 
 def start_all(worlds: Worlds, has_job: bool) -> None:
@@ -157,6 +156,8 @@ def _run(world: World, arrival_s: float) -> int:
         env.now_s = max(env.now_s, at_s)
         if what == _DEADLINE:
             device.end(world, request_of(world, env.first_open), False)
+        elif what <= _WAN_TICK:
+            _on_tick(world, what - _UPLINK_TICK)
         elif what == _EVENT:
             _on_event(world, take_event(world))
         elif what == _BACKGROUND:
@@ -165,10 +166,8 @@ def _run(world: World, arrival_s: float) -> int:
             device.on_hedge_due(world)
         elif what == _STEPS:
             local_steps.on_steps_done(world)
-        elif what < _TICK:
-            _on_worker_done(world, what - _WORKER)
         else:
-            _on_tick(world, what - _TICK)
+            _on_worker_done(world, what - _WORKER)
     return 0
 
 
@@ -186,6 +185,8 @@ def _next(world: World) -> tuple[int, float]:
     env = world.env
     times_s = (
         request_of(world, env.first_open).expires_at_s[DEVICE] if env.num_open else math.inf,
+        heartbeat.next_tick_at_s(env.hops[UPLINK].heartbeat),
+        heartbeat.next_tick_at_s(env.hops[WAN].heartbeat),
         world.events[1].at_s if env.num_events else math.inf,
         env.zero_s + world.background_s[env.next_background],
         env.next_hedge_at_s,
@@ -193,18 +194,12 @@ def _next(world: World) -> tuple[int, float]:
         env.workers[0].done_at_s,
         env.workers[1].done_at_s,
         env.workers[2].done_at_s,
-        _next_tick_at_s(env, UPLINK),
-        _next_tick_at_s(env, WAN),
     )
     first = 0
     for what in range(1, len(times_s)):
         if times_s[what] < times_s[first]:
             first = what
     return first, times_s[first]
-
-
-def _next_tick_at_s(env: Environment, index: int) -> float:
-    return heartbeat.next_tick_at_s(env.hops[index].heartbeat)
 
 
 def _on_event(world: World, event: ScheduledEvent) -> None:

@@ -113,7 +113,10 @@ class Worker:
         if cost.exit is None:
             result = self._payloads.make(simulated_input, run.variant, run.stop, run.codec)
         else:
-            result = self._answers.logits(simulated_input.decision, cost.exit, simulated_input.example)
+            decision = simulated_input.decision
+            if self._tier == "device":  # which may compute a backup in place of the decision
+                decision = Decision(model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit)
+            result = self._answers.logits(decision, cost.exit, simulated_input.example)
         return Computed(
             request_id=run.request_id,
             payload=result,

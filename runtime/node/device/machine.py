@@ -298,6 +298,7 @@ class DeviceMachine:
     ) -> Send:
         task = request.task
         del self.requests[task.request_id]
+        self._used_at_s = at_s
         outcome = self.outcomes.ended(request, status, message, answer, at_s)
         if task.decision is not None:
             self.observer.sizes.record(task.decision, *outcome.link_bytes)

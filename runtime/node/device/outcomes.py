@@ -78,9 +78,8 @@ class Outcomes:
         self._heartbeat_joules = 0.0
 
     def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
-        """The radio sends the request's work. That counts until the deadline, because after an outage the estimate can be any time."""
-        duration_s = min(send.sending_s, max(0.0, request.task.expires_at_s - at_s))
-        request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=duration_s))
+        """The radio sends the request's work."""
+        request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
 
     def lost(self, request: DeviceRequest, at_s: float) -> None:
         """The request's decision was lost. The energy of its computation still counts."""

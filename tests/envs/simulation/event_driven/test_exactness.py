@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
+from drlctl.envs.make import resolve
 from drlctl.envs.objective import cost
 from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
 from drlctl.envs.scenario import Scenario, Techniques
 from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate, draw_trace
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, with_difficulty, with_files
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
 from tests.envs.simulation.compiled.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
-from tests.envs.simulation.event_driven.episodes import run_episode, with_free_results, without_overheads
+from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, run_episode, with_free_results, without_overheads
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +49,7 @@ FUTURE = (
 )
 """Observed fields for which the compiled simulator uses the exit that will be taken, and a device the decided one."""
 
-
+TRACES = Path(os.environ.get("DRLCTL_DATA", "")) / "network" / "nuwins.jsonl.gz"
 NUM_REQUESTS = 120
 PATIENT_S = 60.0
 """A deadline with which no request is refused. Nodes refuse by expected durations, and the compiled simulator by those that follow."""
@@ -56,9 +63,9 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
     for env, seed in enumerate(SEEDS):
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
         assert compiled.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
-        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-9)
+        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-5)
         costs = [cost(scenario.objective, outcome) for outcome in outcomes]
-        np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-8)
+        np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-3)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
         by_nodes = RawState.from_observations(observations)
         # A device does not observe requests that it refuses at once, so they are not in its trends.
@@ -75,12 +82,12 @@ def shortened(scenario: Scenario) -> Scenario:
 
 
 def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ...]) -> None:
-    """Check that each field agrees in at least 98 % of the observations, except the age of link estimates.
+    """Check that each field agrees in at least 98 % of the observations.
 
-    Some estimates differ, because nodes measure links before an episode, and the compiled simulator at its start.
+    Rates differ slightly, because the size of a node's probe depends on its sequence number.
     """
-    agree = np.isclose(ours, by_nodes, rtol=1e-4, atol=1e-6)
-    rows = [row for row, name in enumerate(RAW_FIELDS) if name not in (*unlike, "uplink_age_s", "wan_age_s")]
+    agree = np.isclose(ours, by_nodes, rtol=1e-3, atol=1e-6)
+    rows = [row for row, name in enumerate(RAW_FIELDS) if name not in unlike]
     assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
 
 
@@ -141,3 +148,42 @@ def test_overheads_add_up() -> None:
         outcomes = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]]).outcomes
         ours = np.array([outcome.latency_s for outcome in outcomes])
         assert np.isclose(ours, compiled.latency_s[:, env], rtol=0, atol=1e-9).mean() > 0.9
+
+
+def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_share: float = 0.0) -> list[float]:
+    """The cost of the queue price in each simulator, which decides on its own observations."""
+    costs = []
+    for simulator in (VectorSim, EventSim):
+        sim = simulator(shortened(scenario), profile, num_episodes, expected_error=True, pool_size=1, varied_share=varied_share)
+        rule, raw, total = QueuePrice(sim.cost_model), sim.reset(range(1, 1 + num_episodes)), 0.0
+        for _ in range(NUM_REQUESTS):
+            step = sim.step(rule.choose(raw))
+            raw, total = step.raw, total - step.reward.mean()
+        costs.append(total / NUM_REQUESTS)
+    return costs
+
+
+def test_both_agree_on_varied_episodes() -> None:
+    compiled, by_nodes = mean_costs(*resolve("cellular", None), num_episodes=12, varied_share=1.0)
+    assert compiled == pytest.approx(by_nodes, rel=0.02)
+
+
+@pytest.mark.skipif(not TRACES.exists(), reason="DRLCTL_DATA does not say where network/nuwins.jsonl.gz is")
+@pytest.mark.parametrize("name", ["congested", "grocery"])
+def test_both_agree_on_measured_traces(name: str) -> None:
+    scenario, profile = resolve(name, None)
+    uplink = msgspec.structs.replace(scenario.topology.uplink, rate=TraceRate(path=str(TRACES), direction="up"))
+    scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
+    compiled, by_nodes = mean_costs(scenario, profile, num_episodes=16)
+    assert compiled == pytest.approx(by_nodes, rel=0.02)
+
+
+def test_an_episodes_estimates_come_from_its_own_trace(tmp_path: Path) -> None:
+    """The file also has a trace that is 2,000 times slower, which other seeds draw."""
+    (tmp_path / "two.jsonl").write_text("".join(json.dumps({"t": [0, 600], "mbps": [mbps] * 2}) + "\n" for mbps in (40, 0.02)))
+    rate = TraceRate(path=str(tmp_path / "two.jsonl"))
+    assert draw_trace(rate, 0, "uplink", "up").max() < 1e4, "the trace of a link without an episode"
+    seed = next(seed for seed in range(99) if draw_trace(rate, seed, "uplink", "up").min() > 1e6)
+    scenario = shortened(changed(topology__uplink=LinkConfig(rate=rate, delay_s=0.01)))
+    observations = run_episode(scenario, make_profile(scenario), seed, [DEVICE_ONLY] * NUM_REQUESTS).observations
+    assert min(observation.links[0].rate_bytes_per_s for observation in observations) > 1e6

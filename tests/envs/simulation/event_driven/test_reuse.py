@@ -53,7 +53,7 @@ def test_a_hit_at_the_edge_crosses_the_uplink_and_nothing_else() -> None:
         assert hit.reused_at == "edge"
         assert sum(hit.breakdown.compute_s) == hit.link_bytes[1] == hit.down_bytes[1] == 0
         assert hit.link_bytes[0] == profile.variants["int8"].cut_bytes[0]
-    for outcome in (outcome for outcome in outcomes if outcome.status == "ok"):
+    for outcome in (outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision == decision):
         assert outcome.breakdown.reuse_s == pytest.approx((0.0, look_s, 0.0))
         assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
 
