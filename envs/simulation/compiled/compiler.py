@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba. That takes up to a minute, once: numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba. That takes about 20 seconds, once: numba keeps the result beside the code, or in the user's cache."""
 
 from __future__ import annotations
 
