@@ -29,7 +29,7 @@ from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 MAX_DRIFT = 2.0
 """Default limit: a part takes this many times as long as expected, or is this many times as fast."""
 LEAST_SHARE = 0.02
-"""Differences below this share of the deadline are within every limit."""
+"""Differences of durations below this share of the deadline are within every limit."""
 RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
@@ -140,7 +140,7 @@ class DriftWatch:
     def _judge(self, part: Part, times: Times) -> Drift:
         share = RETURN_SHARE if part in self.beyond else 1.0
         is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(self._limit)
-        matters = abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
+        matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
         return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_large and matters)
 
     def _correct(self) -> None:

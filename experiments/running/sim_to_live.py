@@ -58,7 +58,7 @@ def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outc
 
     Empty, with a warning, if the simulator cannot replay them.
     """
-    decisions = {outcome.request_id: outcome.decision for outcome in episode.outcomes if outcome.decision is not None}
+    decisions = {one.request_id: one.first_decision or one.decision for one in episode.outcomes if one.decision is not None}
     try:
         return {outcome.request_id: outcome for outcome in replayer.replay(episode.seed, decisions, episode.tau)}
     except DrlctlError as exc:

@@ -128,6 +128,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     repeat the last two."""
     version: Version = ""
     """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
+    attempt: int = 0
+    """How often the sender has stopped waiting for work with this id. Answers repeat it, so that a late one fits no later request."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -199,6 +201,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=
     reused_at: Tier | None = None
     client: int = 0
     """As in Work."""
+    attempt: int = 0
+    """As in Work."""
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -208,6 +212,8 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     status: Status
     message: str
     client: int = 0
+    """As in Work."""
+    attempt: int = 0
     """As in Work."""
 
 
@@ -298,6 +304,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A neighbour of the device's edge computed the edge's stages. The edge's parts of the breakdown are the neighbour's."""
     handover_bytes: tuple[int, int] = (0, 0)
     """Bytes sent from edge to edge and back."""
+    first_decision: Decision | None = None
+    """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):

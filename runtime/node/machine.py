@@ -178,7 +178,7 @@ class NodeMachine:
             self._episodes.lost(peer.name)
             out += self._episodes.answer()
         for task in list(peer.held.values()):
-            peer.release(task.request_id)
+            peer.abandon(task.request_id)
             out.append(Lost(task, f"the {self.identity.tier} lost the node above it"))
         return out
 
@@ -308,5 +308,6 @@ def _fault_answer(message: messages.Message) -> messages.Message | None:
         return messages.Outcome(
             request_id=request_id, status="internal", message=text, deadline_s=message.deadline_s, tenant=message.tenant
         )
-    client = message.client if isinstance(message, messages.Work) else 0
-    return messages.Failure(request_id=request_id, status="internal", message="the message caused an error in this node", client=client)
+    client, attempt = (message.client, message.attempt) if isinstance(message, messages.Work) else (0, 0)
+    text = "the message caused an error in this node"
+    return messages.Failure(request_id=request_id, status="internal", message=text, client=client, attempt=attempt)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment, segments_of
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status, local_id
+from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
@@ -201,7 +201,7 @@ class Pipeline:
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
         """A peer has answered."""
-        task = peer.release(local_id(result.client, result.request_id))
+        task = peer.answered(result)
         if task is None:
             self.counters["late_handovers" if peer.is_neighbour else "late_results"] += 1
             return []
@@ -223,7 +223,7 @@ class Pipeline:
 
     def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
         """A peer has given up. A neighbour's reason, such as a full queue, need not apply here, so the task is only Lost."""
-        task = peer.release(local_id(failure.client, failure.request_id))
+        task = peer.answered(failure)
         if task is None or task.decision is None:
             if peer.is_neighbour:
                 self.counters["late_handovers"] += 1
@@ -243,7 +243,8 @@ class Pipeline:
         while self._deadlines and self._deadlines[0][0] <= at_s:
             task = self.tasks.get(heapq.heappop(self._deadlines)[1])
             if task is not None and task.expires_at_s <= at_s:
-                out += self.fail(task, "deadline", f"deadline passed {task.whereabouts(self.identity.tier)}")
+                self.remove(task)
+                out.append(Failed(task, "deadline", f"deadline passed {task.whereabouts(self.identity.tier)}"))
         return out
 
     @property
@@ -260,7 +261,9 @@ class Pipeline:
         return self.fail(task, why.status, f"{self.identity.tier}: {why.message}")
 
     def fail(self, task: Task, status: Status, message: str) -> list[Effect]:
-        """End a task without a result."""
+        """End a task without a result, unless a peer may still answer it. It is Lost then, and its device goes back to waiting."""
+        if any((held := peer.held.get(task.request_id)) is not None and held is not task for peer in self.peers.active):
+            return [Lost(task, message)]
         self.remove(task)
         return [Failed(task, status, message)]
 
@@ -268,7 +271,7 @@ class Pipeline:
         """Forget a task. Its job stays in the queue until its turn."""
         del self.tasks[task.request_id]
         for peer in self.peers.active:
-            peer.release(task.request_id)
+            peer.abandon(task.request_id)
 
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:

@@ -90,6 +90,7 @@ class ServerMachine:
             model=work.decision.model,
             sender=event.peer,
             client=work.client,
+            attempt=work.attempt,
             arrived_at_s=event.at_s,
             ready_at_s=event.at_s,
             expires_at_s=event.at_s + work.budget_s,
@@ -204,6 +205,7 @@ class ServerMachine:
         result = Result(
             request_id=request_id_of(task.request_id),
             client=task.client,
+            attempt=task.attempt,
             exit=finished.exit,
             spans=(task.span(at_s), *task.upstream_spans),
             reused=task.reused,
@@ -213,5 +215,11 @@ class ServerMachine:
 
     def _failure(self, failed: Failed) -> Send:
         task = failed.task
-        failure = Failure(request_id=request_id_of(task.request_id), client=task.client, status=failed.status, message=failed.message)
+        failure = Failure(
+            request_id=request_id_of(task.request_id),
+            client=task.client,
+            attempt=task.attempt,
+            status=failed.status,
+            message=failed.message,
+        )
         return self.node.down.control(task.sender, failure, task.request_id)

@@ -376,11 +376,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return min(range(1, self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
 
     def leakage_of(self, outcome: Outcome) -> float:
-        """The measured leakage of what a request has sent. It is 1 if the device computed the request after it had sent something."""
-        decision = outcome.decision
-        if decision is None or not outcome.link_bytes[0] or decision.cuts[0] >= self.end(decision):
-            return outcome.leakage
-        return self.variants[decision.variant].leakage[decision.cuts[0]]
+        """The measured leakage of what a request has sent, also if the device computed it in the end."""
+        decisions = (outcome.first_decision, outcome.decision)
+        sent = [each for each in decisions if each is not None and each.cuts[0] < self.end(each)] if outcome.link_bytes[0] else []
+        return max((self.variants[each.variant].leakage[each.cuts[0]] for each in sent), default=outcome.leakage)
 
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""

@@ -63,6 +63,8 @@ class Task:
     expires_at_s: float
     client: int = 0
     """The sender's number of the client whose request it is."""
+    attempt: int = 0
+    """As in the Work that it came with."""
     tenant: str = ""
     fresh: bool = False
     """Whether caches and filters are skipped for it."""
@@ -160,7 +162,7 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class Lost(msgspec.Struct, frozen=True):
-    """The peer that should compute the rest of a task will not do so. The task waits until its owner continues or ends it."""
+    """A peer, or a device's backup, will not compute the rest of a task. The task waits until its owner continues or ends it."""
 
     task: Task
     message: str

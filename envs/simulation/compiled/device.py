@@ -145,7 +145,11 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
     index = hedging.choose_backup(world.backups_s, workers.backlog_s(env, DEVICE), request.expires_at_s[DEVICE] - env.now_s)
     request.backup_path = constants.first_backup + index
     work_s = world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes
-    if not workers.offer_job(world, DEVICE, request.number, work_s, request.expires_at_s[DEVICE]):
+    if workers.offer_job(world, DEVICE, request.number, work_s, request.expires_at_s[DEVICE]):
+        return
+    if request.is_held[UPLINK]:
+        request.backup_path = -1
+    else:
         end(world, request, False)
 
 

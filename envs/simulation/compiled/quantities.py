@@ -54,7 +54,7 @@ class EndedQuantities:
     @property
     def leakage(self) -> np.ndarray:
         """Leakage of requests that were sent, as in `Profile.leakage_of`."""
-        leakage: np.ndarray = np.where(self._has_backup, 1.0, self._setup.leakage[self._exit_paths]) * self._ended["was_sent"]
+        leakage: np.ndarray = self._setup.leakage[self._ended["exit_path"]] * self._ended["was_sent"]
         return leakage
 
     @property

@@ -255,6 +255,12 @@ class DeviceMachine:
         request = self.requests[lost.task.request_id]
         if lost.task.state == "overdue":  # the device computes it already
             return []
+        if request.overdue is not None:  # but that has failed
+            self.outcomes.backup_ended(request, request.overdue, at_s)
+            self.requests[lost.task.request_id] = request.overdue
+            self.node.pipeline.tasks[lost.task.request_id] = request.overdue.task
+            request.overdue.task.state = "above"
+            return []
         if not self.decider.may_retry(request, at_s):
             return self.node.pipeline.fail(lost.task, "peer_lost", lost.message)
         self.node.counters["decided_again"] += 1
@@ -270,6 +276,7 @@ class DeviceMachine:
     def _begin_again(self, request: DeviceRequest, at_s: float) -> None:
         self.outcomes.lost(request, at_s)
         request.num_losses += 1
+        request.first_decision = request.first_decision or request.task.decision
         request.above_s = ()
         request.task.begin_again(request.input)
 
@@ -277,7 +284,7 @@ class DeviceMachine:
         task = finished.task
         request = self.requests[task.request_id]
         if request.overdue is not None and task is request.overdue.task:
-            self.outcomes.overtaken(request, request.overdue, at_s)
+            self.outcomes.backup_ended(request, request.overdue, at_s)
             request = request.overdue
         assert task.decision is not None, "a task finishes after its decision"
         answer = self._read(self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)

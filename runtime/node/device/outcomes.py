@@ -85,8 +85,8 @@ class Outcomes:
         """The request's decision was lost. The energy of its computation still counts."""
         request.spent_joules = self._energy_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
 
-    def overtaken(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
-        """An overdue answer has come before the device's own. What the device has computed of that still counts."""
+    def backup_ended(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
+        """A backup gives no answer, because it has failed or is too late. What the device has computed of it still counts."""
         overdue.spent_joules += self._power.above_idle_joules(_busy_s(request.task, at_s))
 
     def refused(self, submit: Submit, status: Status, message: str) -> Outcome:
@@ -118,6 +118,7 @@ class Outcomes:
             status=status,
             message=message,
             decision=task.decision,
+            first_decision=request.first_decision,
             decided_by=request.decided_by,
             latency_s=latency_s,
             deadline_s=request.submit.deadline_s,

@@ -42,6 +42,8 @@ class DeviceRequest:
     decided_by: DecidedBy = "nobody"
     num_losses: int = 0
     """How often it was lost with a tier above, or overdue."""
+    first_decision: Decision | None = None
+    """As in Outcome."""
     hedge_at_s: float = math.inf
     """When the device begins to compute it, unless the answer has come."""
     overdue: DeviceRequest | None = None

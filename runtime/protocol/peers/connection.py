@@ -17,6 +17,8 @@ from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, se
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_WIRE_BYTES = sealed_bytes(Ping(sequence=0), PROBE)
+MAX_TRANSFERS = 1024
+"""Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
 LONGEST_ROUND_TRIP_S = 30.0
 """A ping without an answer after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
 
@@ -97,6 +99,8 @@ class Connection:
         """A payload is on the link."""
         due_at_s = at_s + link_estimate.until_acknowledged_s(self.estimate, self._on_the_way.values(), size_bytes, at_s)
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s)
+        if len(self._on_the_way) > MAX_TRANSFERS:
+            del self._on_the_way[next(iter(self._on_the_way))]
 
     def sending_s(self, num_bytes: int, at_s: float) -> float:
         """Least seconds to send a payload, without waiting; 0 if the rate was not measured lately."""

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Ack, Decision, Offer, Pong, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, client_of, local_id, request_id_of
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -18,6 +18,9 @@ from drlctl.runtime.protocol.peers.handover import expected_wait_s, neighbour_fi
 from drlctl.runtime.protocol.task import Handover, Task
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
+
+MAX_ABANDONED = 4096
+"""Ids that are remembered: four times the largest `max_in_flight`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -28,6 +31,8 @@ class Peer:
     """Whether it is reachable, the speed of its link, and its latest reports: backlog, pace and versions of models."""
     held: dict[int, Task] = field(default_factory=dict)
     """The requests that it has now, by local id. A message about another id belongs to a request that has ended."""
+    abandoned: dict[int, int] = field(default_factory=dict)
+    """Local id -> how often this node has stopped waiting for a request with it. Clients may use an id again."""
     breakers: Breakers = field(default_factory=Breakers)
 
     unreported_s: dict[int, float] = field(default_factory=dict)
@@ -74,6 +79,7 @@ class Peer:
             fresh=task.fresh,
             handed_over=task.handed_over or self.is_neighbour,
             version=version,
+            attempt=self.abandoned.get(task.request_id, 0),
         )
         send = self.connection.payload(task.request_id, work, payload, at_s)
         self.held[task.request_id] = task
@@ -86,6 +92,18 @@ class Peer:
             task.sent_bytes = send.num_bytes
             task.payload = NO_PAYLOAD
         return send
+
+    def answered(self, answer: Result | Failure) -> Task | None:
+        """The request to which an answer belongs; None if that has ended."""
+        request_id = local_id(answer.client, answer.request_id)
+        return self.release(request_id) if answer.attempt == self.abandoned.get(request_id, 0) else None
+
+    def abandon(self, request_id: int) -> None:
+        """Stop waiting for an answer that may still come."""
+        if self.release(request_id) is not None:
+            self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
+            if len(self.abandoned) > MAX_ABANDONED:
+                del self.abandoned[next(iter(self.abandoned))]
 
     def release(self, request_id: int) -> Task | None:
         """Stop waiting for its answer. Returns the request; None if the peer does not have it."""

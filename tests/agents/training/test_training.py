@@ -136,7 +136,7 @@ def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
-    assert scores.keys() == {"greedy", "learned", "queue-price"}
+    assert scores.keys() == {"greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
     assert np.isfinite(list(scores.values())).all()
 
 
@@ -151,8 +151,10 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
 
 @pytest.mark.slow
 def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A larger mean saving that comes from one lucky episode does not count."""
-    savings = iter([(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (2, 2, 2, 2)])
+    """A larger mean saving that comes from one lucky episode does not count, and neither does one at the scenario's expense."""
+    own = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (-1, -1, -1, -1)]
+    varied = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (0, 0, 0, 0), (90, 90, 90, 90)]
+    savings = iter([each for pair in zip(own, varied, strict=True) for each in pair])
     costs = HeldOut.costs
 
     def scripted(held_out: HeldOut, choose: Chooser | None) -> np.ndarray:

@@ -60,7 +60,7 @@ def make_pair(varied_share: float = 0.0) -> Pair:
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=RATE_BYTES_PER_S), delay_s=DELAY_S)
     wan = LinkConfig(rate=ConstantRate(bytes_per_s=2_500_000), delay_s=0.0275)
     scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan), training=TrainingConfig(varied_share=varied_share))
-    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=30.0))
+    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3000.0, burst_s=1e-3))
     return Pair(scenario, make_profile(scenario))
 
 

@@ -58,7 +58,7 @@ def test_own_policies_are_checked() -> None:
     made = import_policies(["own_rules:Fixed", "own_rules:Wrong, tau 5", "greedy"])
     assert list(made) == ["own_rules:Fixed", "own_rules:Wrong"]
     outcomes = run_episode(system, made["own_rules:Fixed"](*models), seed=1).outcomes
-    assert {outcome.decision.cuts for outcome in outcomes if outcome.decision is not None} == {(0, 7)}
+    assert {(outcome.first_decision or outcome.decision).cuts for outcome in outcomes if outcome.decision is not None} == {(0, 7)}
     with pytest.raises(InvalidDecision, match=r"the nearest one is int8 x2 d0-e7: variant='int8', cuts=\(0, 7\), exit=2"):
         run_episode(system, made["own_rules:Wrong"](*models), seed=1)
     for name, message in (("nothing", "must return a policy"), ("broken", "raised TypeError")):

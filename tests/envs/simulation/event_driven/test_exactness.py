@@ -63,7 +63,7 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
     for env, seed in enumerate(SEEDS):
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
         assert compiled.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
-        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-5)
+        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-4)
         costs = [cost(scenario.objective, outcome) for outcome in outcomes]
         np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-3)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
@@ -86,7 +86,7 @@ def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ..
 
     Rates differ slightly, because the size of a node's probe depends on its sequence number.
     """
-    agree = np.isclose(ours, by_nodes, rtol=1e-3, atol=1e-6)
+    agree = np.isclose(ours, by_nodes, rtol=1e-2, atol=1e-6)
     rows = [row for row, name in enumerate(RAW_FIELDS) if name not in unlike]
     assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
 

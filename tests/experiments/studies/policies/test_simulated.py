@@ -94,7 +94,7 @@ def test_all_policies_run_in_the_same_simulator() -> None:
         simulator, results = simulate(scenario, profile, {"greedy": [greedy], "copy": [copy]}, SEEDS, greedy)
         assert simulator == "event-driven"
         assert np.array_equal(results["copy"].columns["cost"], results["greedy"].columns["cost"])
-        assert results["greedy"].mean("cost") != alone.results["greedy"].mean("cost")
+        assert results["greedy"].mean("cost") == pytest.approx(alone.results["greedy"].mean("cost"), rel=0.02)
     assert observing.num_outcomes == 30 * len(SEEDS)
 
 

@@ -68,7 +68,8 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
     decided = [record for record in records if record.decision is not None]
     assert len(decided) > 0.9 * len(records)
     assert all(record.placement for record in decided)
-    assert all(record.predicted_latency_s is not None and record.example is not None for record in decided)
+    assert all(record.example is not None for record in decided)
+    assert all(record.predicted_latency_s is not None for record in decided if record.decided_by != "fallback")
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status
+from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status, Work
 from drlctl.runtime.node.device.hedging import backup_decisions, choose_backup, hedge_at_s
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Run
@@ -35,8 +35,10 @@ def overdue() -> tuple[DeviceMachine, Run]:
     return device, run
 
 
-def result(device: DeviceMachine, at_s: float) -> list[Instruction]:
-    return device.handle(received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS], at_s=at_s, source="up"))
+def result(device: DeviceMachine, at_s: float, attempt: int = 0) -> list[Instruction]:
+    return device.handle(
+        received(Result(request_id=1, attempt=attempt, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS], at_s=at_s, source="up")
+    )
 
 
 def test_the_devices_answer_counts_if_it_is_first() -> None:
@@ -91,3 +93,26 @@ def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
     backups = backup_decisions(replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless}))
     assert [(each.variant, each.exit) for each in backups] == [("fp32", 1), ("int8", 1)]
     assert [choose_backup([0.3, 0.1], wait_s, left_s) for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))] == [0, 1, 1]
+
+
+def test_a_backup_that_fails_leaves_the_request_waiting() -> None:
+    device, run = overdue()
+    assert not sent(device.handle(replace(computed(run.request_id, HEDGE_AT_S, 1.37, []), error="no memory")), "down")
+    outcome = outcome_in(result(device, 1.38))
+    assert (outcome.status, outcome.decision) == ("ok", TO_EDGE)
+
+
+def test_after_a_failed_backup_the_deadline_still_holds() -> None:
+    device, run = overdue()
+    device.handle(replace(computed(run.request_id, HEDGE_AT_S, 1.37, []), error="no memory"))
+    assert outcome_in(pass_time(device, 1.37, 1.5)).status == "deadline"
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_late_answer_does_not_answer_a_later_request_with_the_same_id(is_answered: bool) -> None:
+    device, run = overdue()
+    outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])) if is_answered else pass_time(device, 1.37, 1.5))
+    (work,) = sent(device.handle(submit(1, 1.51, deadline_s=DEADLINE_S)), "up")
+    assert isinstance(work, Work)
+    assert not sent(result(device, 1.52), "down")
+    assert outcome_in(result(device, 1.53, work.attempt)).status == "ok"

@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.runtime.messages import Ping, Pong
 from drlctl.runtime.protocol.events import ConnectionChanged, Send
-from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.connection import MAX_TRANSFERS, Connection
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import features, work
@@ -169,3 +169,9 @@ def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_p
         up.on_ack(request_id, at_s + duration_s)
     up.heard(0.6)
     assert len(probes(up.tick(0.6))) == num_probes
+
+
+def test_a_peer_that_acknowledges_nothing_fills_no_memory() -> None:
+    up = connection()
+    sizes = [give(up, 2**20 + number, 1.0) for number in range(MAX_TRANSFERS + 5)]
+    assert up.outstanding_bytes == sum(sizes[5:])

@@ -199,11 +199,11 @@ def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
     node, forged = world.nodes["device-0"], list[Message]()
     real = node.up_control
 
-    def up(message: Message, at_s: float) -> list[Instruction]:
+    def up(message: Message) -> list[Instruction]:
         if isinstance(message, Revealed) and not forged:
             forged.append(message)
             message = msgspec.structs.replace(message, own_seeds=dict.fromkeys(message.own_seeds, bytes(66)))
-        return real(message, at_s)
+        return real(message)
 
     node.up_control = up  # type: ignore[method-assign]
     world.start()
