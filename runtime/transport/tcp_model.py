@@ -2,7 +2,7 @@
 
     queue      messages wait for earlier ones, heartbeats too. The buffer has no limit, and an outage is a rate near zero
     rate       it follows a trace (link_rates.py)
-    window     a payload that is larger than the congestion window needs further round trips. The window shrinks during a pause
+    window     a payload that is larger than the congestion window needs further round trips. The window shrinks while nothing is sent
     loss       it limits the window, and a payload with a lost packet is one to three round trips late. Control messages are not lost
     delay      each message has the delay and some jitter, but overtakes no other
 
@@ -21,10 +21,15 @@ PACKET_BYTES = 1448.0
 """Data in a packet of 1500 bytes, with TCP's timestamps."""
 FIRST_WINDOW_BYTES = 10 * PACKET_BYTES
 """Source: RFC 6928, 2013, section 2."""
+WARM_WINDOW_BYTES = 4e6
+"""A connection begins as one that has long been in use, with about Linux's largest send buffer."""
 LEAST_TIMEOUT_S = 0.2
-"""Linux's retransmission timeout is this and a round trip. An unused window halves in each such time. Source: RFC 2861, 2000, section 3."""
-WINDOW_UNDER_LOSS = 1.22
-"""The mean window in packets is this over the root of the loss. Source: Mathis et al., Computer Communication Review 27(3), 1997."""
+"""Linux's retransmission timeout is this and a round trip. The window halves in each such time without a message, so that frequent
+heartbeats keep it open. Sources: RFC 2861, 2000, section 3; benchmarks/tcp.py."""
+WINDOW_UNDER_LOSS = 0.93
+"""The mean window in packets is this over the root of the loss, with random loss and delayed acknowledgements.
+
+Source: Mathis et al., Computer Communication Review 27(3), 1997."""
 TAIL_ROUND_TRIPS = 3.0
 """Delay by the loss of the last packet, which the sender repeats after two round trips. Source: RFC 8985, 2021, section 7.2."""
 CONTROL_BYTES = 100.0
@@ -59,9 +64,7 @@ class Line:
     """When the last message arrives."""
     overtakes_at_s: float = -math.inf
     """The same for the last message that skipped the queue."""
-    window_bytes: float = FIRST_WINDOW_BYTES
-    used_at_s: float = -math.inf
-    """When the last payload was sent."""
+    window_bytes: float = WARM_WINDOW_BYTES
     slow_until_s: float = -math.inf
     """When the sender learns of the arrival of the last payload that takes longer than the time between two heartbeats."""
 
@@ -104,18 +107,16 @@ def send_payload(
     """
     round_trip_s = 2 * line.delay_s + line.jitter_s
     most_bytes = max(WINDOW_UNDER_LOSS / math.sqrt(line.loss), 1.0) * PACKET_BYTES if line.loss > 0 else math.inf
+    _shrink_window(line, at_s)
     round_s = sent_s = max(at_s, line.free_at_s)
-    kept = 0.5 ** (max(0.0, round_s - line.used_at_s) / (LEAST_TIMEOUT_S + round_trip_s))
-    window_bytes = FIRST_WINDOW_BYTES + kept * (line.window_bytes - FIRST_WINDOW_BYTES)
     left_bytes = num_bytes
     while left_bytes > 0:
-        part_bytes = min(left_bytes, window_bytes, most_bytes)
+        part_bytes = min(left_bytes, line.window_bytes, most_bytes)
         sent_s = sent_at_s(trace, rates, part_bytes, round_s)
         round_s = max(sent_s, round_s + round_trip_s)
         left_bytes -= part_bytes
-        window_bytes = max(window_bytes, 2 * part_bytes)
-    line.window_bytes = window_bytes
-    line.free_at_s = line.used_at_s = sent_s
+        line.window_bytes = max(line.window_bytes, 2 * part_bytes)
+    line.free_at_s = sent_s
     key = 4 * number if number >= 0 else _key_of_time(trace, at_s) + 1
     late_s = (
         round_trip_s * _lost_round_trips(line.loss, min(num_bytes, most_bytes), random_fraction(~trace.salt, key)) if line.loss else 0.0
@@ -128,6 +129,7 @@ def send_payload(
 
 def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     """Queue a message without a payload, and return when it arrives."""
+    _shrink_window(line, at_s)
     line.free_at_s = sent_at_s(trace, rates, CONTROL_BYTES, max(at_s, line.free_at_s))
     return _arrive(line, line.free_at_s + line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s)))
 
@@ -137,6 +139,7 @@ def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
 
     On a real link, the kernel shows the receiver that a large answer is arriving. A model at the sender cannot do that.
     """
+    _shrink_window(line, at_s)
     jitter_s = line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s))
     line.overtakes_at_s = max(line.overtakes_at_s, at_s + line.delay_s + jitter_s)
     line.arrives_at_s = max(line.arrives_at_s, line.overtakes_at_s)
@@ -154,6 +157,14 @@ def random_fraction(salt: int, key: int) -> float:
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
     return (value ^ (value >> 16)) / (_MASK + 1)
+
+
+def _shrink_window(line: Line, at_s: float) -> None:
+    """Before a message is sent: halve the window for each timeout since the last one."""
+    timeout_s = LEAST_TIMEOUT_S + 2 * line.delay_s + line.jitter_s
+    idle_s = at_s - (line.arrives_at_s - line.delay_s)
+    if timeout_s < idle_s < math.inf:
+        line.window_bytes = max(FIRST_WINDOW_BYTES, line.window_bytes * 0.5 ** float(math.floor(idle_s / timeout_s)))
 
 
 def _key_of_time(trace: RateTrace, at_s: float) -> int:

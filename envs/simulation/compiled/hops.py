@@ -155,7 +155,8 @@ def restart(world: World, index: int) -> None:
 
 
 def _clear(line: tcp_model.Line) -> None:
-    line.free_at_s = line.arrives_at_s = line.overtakes_at_s = line.used_at_s = line.slow_until_s = -math.inf
+    line.free_at_s = line.arrives_at_s = line.overtakes_at_s = line.slow_until_s = -math.inf
+    line.window_bytes = tcp_model.WARM_WINDOW_BYTES
 
 
 # ---------------------------------------------------------------- down

@@ -148,8 +148,8 @@ class Folder(msgspec.Struct, frozen=True):
         return filled
 
     def scenario(self, experiment: Experiment, settings: dict[str, Any]) -> Scenario:
-        """A scenario with these keys.  Raises InvalidConfig with the wrong one."""
-        named = {"name": self.name, **settings}
+        """A scenario with these keys, by default without hedging.  Raises InvalidConfig with the wrong key."""
+        named = changed({"name": self.name, "topology": {"hedge": False}}, settings)
         return locate_files(decode_config(named, Scenario, f"{self.path / FILE_NAME}, scenario of {experiment.name!r}"), self.path)
 
     def _fill(self, value: Any, place: str) -> Any:

@@ -40,22 +40,25 @@ def test_messages_queue_behind_each_other() -> None:
 
 @pytest.mark.parametrize(("num_windows", "round_trips"), [(1, 0), (1.1, 1), (3, 1), (3.1, 2), (7.1, 3)])
 def test_the_window_doubles_with_each_round_trip(num_windows: float, round_trips: int) -> None:
-    assert link(INSTANT).send_payload(0, round(num_windows * FIRST_WINDOW_BYTES), 1.0) == pytest.approx(1.1 + 0.2 * round_trips)
-
-
-@pytest.mark.parametrize(("pause_s", "round_trips"), [(0.1, 0), (3.0, 1)])
-def test_the_window_shrinks_in_a_pause(pause_s: float, round_trips: int) -> None:
     up = link(INSTANT)
-    at_s = up.send_payload(0, 20_000, 1.0) + pause_s
-    assert up.send_payload(1, 20_000, at_s) == pytest.approx(at_s + 0.1 + 0.2 * round_trips)
+    up.send_control(0.0)
+    assert up.send_payload(0, round(num_windows * FIRST_WINDOW_BYTES), 60.0) == pytest.approx(60.1 + 0.2 * round_trips)
+
+
+@pytest.mark.parametrize(("period_s", "round_trips"), [(0.1, 0), (0.6, 1)])
+def test_the_window_shrinks_in_a_pause_unless_heartbeats_are_frequent(period_s: float, round_trips: int) -> None:
+    up = link(INSTANT)
+    for at_s in np.arange(0, 10, period_s).tolist():
+        up.send_control(at_s)
+    assert up.send_payload(1, 20_000, 10.0) == pytest.approx(10.1 + 0.2 * round_trips)
 
 
 def test_loss_delays_some_payloads_and_limits_the_rate() -> None:
-    """Five packets at 2 % loss: 9.6 % lose one, 2 % the last.  The window has 1.22 / sqrt(0.02) = 8.6 packets."""
+    """Five packets at 2 % loss: 9.6 % lose one, 2 % the last.  The window has 0.93 / sqrt(0.02) = 6.6 packets."""
     up = link(INSTANT, loss=0.02)
     late = np.array([up.send_payload(k, 5 * round(PACKET_BYTES), 10.0 * k) - 10.0 * k - 0.1 for k in range(20_000)]).round(3)
     assert [np.mean(late == 0.2), np.mean(late == 0.6)] == pytest.approx([0.076, 0.02], rel=0.15)
-    assert link(INSTANT, loss=0.02).send_payload(0, 863 * round(PACKET_BYTES), 0.0) == pytest.approx(100 * 0.2, abs=0.8)
+    assert link(INSTANT, loss=0.02).send_payload(0, 658 * round(PACKET_BYTES), 0.0) == pytest.approx(100 * 0.2, abs=0.8)
 
 
 def test_jitter_does_not_change_the_order() -> None:

@@ -89,8 +89,6 @@ def test_a_cold_edge_fetches_over_the_wan() -> None:
     graph, first part of weights      requested at once, sent one after the other
     second and third part             each a delay to the cloud, its bytes, and a delay back
     then                              storing and loading
-
-    TCP's window must grow first, which takes up to four further round trips.
     """
     scenario = calm(2)
     cold = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, distribute=True))
@@ -98,7 +96,8 @@ def test_a_cold_edge_fetches_over_the_wan() -> None:
     assert WEIGHTS_BYTES - 2 * CHUNK_BYTES > 0
     fetch_s = 3 * 2 * DELAY_S + (GRAPH_BYTES + WEIGHTS_BYTES) / RATE_BYTES_PER_S
     first_s, second_s = edge_loads_s(outcomes)
-    assert 2 * DELAY_S < first_s - (fetch_s + 0.002 + ALL_OF_FP32_S) < 4 * 2 * DELAY_S
+    assert first_s == pytest.approx(fetch_s + 0.002 + ALL_OF_FP32_S, abs=0.005)  # plus four headers
+    assert first_s >= fetch_s + 0.002 + ALL_OF_FP32_S
     assert second_s == 0
     assert outcomes[0].breakdown.load_s == (0.0, first_s, 0.0)
 
