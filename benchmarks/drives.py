@@ -97,7 +97,12 @@ class DriveComparison:
 
     def simulated_costs(self, contender: Contender, rate: TraceRate, first_seed: int, num_episodes: int) -> np.ndarray:
         """Mean cost of a request in each episode.  A device does not hedge what its client has decided."""
-        policy = BundlePolicy(contender.bundle) if contender.bundle is not None else Static("fixed", contender.decision)
+        policy: BundlePolicy | Static
+        if contender.decision is not None:
+            policy = Static("fixed", contender.decision)
+        else:
+            assert contender.bundle is not None
+            policy = BundlePolicy(contender.bundle)
         scenario = self._on(rate, hedge=contender.decision is None)
         return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).costs_of(policy)
 

@@ -1,8 +1,7 @@
 """Policies on hundreds of simulated episodes, without nodes.
 
-All policies of a comparison run in the same simulator, because the two place the runtime's overheads differently, which changes the mean
-cost by a few percent.  It is the compiled one if that can run them all, and otherwise the event-driven one, which takes a tenth of a
-second for each episode.
+All policies of a comparison run in the same simulator, because the mean costs of the two can differ by about a percent.  It is the
+compiled one if that can run them all, and otherwise the event-driven one, which takes a tenth of a second for each episode.
 """
 
 from __future__ import annotations
