@@ -57,7 +57,7 @@ def rates_of(drive: TraceRate, seed: int) -> np.ndarray:
 
 
 class Contender(NamedTuple):
-    """A policy: a bundle for the controller, or a decision for the client."""
+    """A policy: a bundle for the controller, or a fixed decision."""
 
     path: Path | None = None
     bundle: Bundle | None = None
@@ -84,9 +84,9 @@ class DriveComparison:
             "edge-only": self._best_fixed([each for each in model.decisions if each.cuts == (0, self._profile.end(each))]),
         }
 
-    def _on(self, rate: TraceRate, *, hedge: bool = True) -> Scenario:
+    def _on(self, rate: TraceRate) -> Scenario:
         uplink = LinkConfig(rate=rate, delay_s=self._profile.uplink.delay_s)
-        return replace(self._scenario, topology=replace(self._scenario.topology, uplink=uplink, hedge=hedge))
+        return replace(self._scenario, topology=replace(self._scenario.topology, uplink=uplink))
 
     def _best_fixed(self, decisions: list[Decision]) -> Contender:
         contenders = [Contender(decision=decision) for decision in decisions]
@@ -96,14 +96,14 @@ class DriveComparison:
         return draw_requests(self._scenario.workload, seed, num_examples)
 
     def simulated_costs(self, contender: Contender, rate: TraceRate, first_seed: int, num_episodes: int) -> np.ndarray:
-        """Mean cost of a request in each episode.  A device does not hedge what its client has decided."""
+        """Mean cost of a request in each episode."""
         policy: BundlePolicy | Static
         if contender.decision is not None:
             policy = Static("fixed", contender.decision)
         else:
             assert contender.bundle is not None
             policy = BundlePolicy(contender.bundle)
-        scenario = self._on(rate, hedge=contender.decision is None)
+        scenario = self._on(rate)
         return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).costs_of(policy)
 
     def live_cost(self, outcomes: list[Outcome]) -> float:

@@ -33,7 +33,7 @@ from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import PeerLost
-from drlctl.runtime.messages import CHUNK_BYTES, ChunkQuery, Decision, Outcome, Submit
+from drlctl.runtime.messages import CHUNK_BYTES, ChunkQuery, Decided, Decision, Observation, Outcome, StartEpisode, Submit
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.link_rates import GRID_S
 from drlctl.runtime.transport.session import session_ids
@@ -105,21 +105,35 @@ class Experiments:
         due_s = list(itertools.takewhile(lambda at_s: at_s < seconds, itertools.accumulate(iter(lambda: rng.expovariate(per_s), None))))
         return self._send([(at_s, rng.choice(self._photos)) for at_s in due_s], decision, deadline_s)
 
-    def _send(self, pictures: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float) -> list[Outcome]:
-        """Send each picture at its time, without waiting for answers."""
+    def _send(
+        self, pictures: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float, policy: Decision | None = None
+    ) -> list[Outcome]:
+        """Send each picture at its time, without waiting for answers.
+
+        `policy`: the answer to the device's questions.  In contrast to a `decision`, the device may then hedge and try again.
+        """
         outcomes: list[Outcome] = []
+
+        def receive(timeout_s: float) -> bool:
+            message, _ = session.receive(timeout_s) or (None, None)
+            if isinstance(message, Outcome):
+                outcomes.append(message)
+            elif isinstance(message, Observation) and policy is not None:
+                session.send(Decided(request_id=message.request_id, decision=policy))
+            return message is not None
+
         with self._site.client() as session:
+            if policy is not None:
+                session.send(StartEpisode(seed=0, starts_in_s=0.0, decides=True, is_guest=True))
             began_s = time.monotonic()
             for at_s, picture in pictures:
                 while (left_s := began_s + at_s - time.monotonic()) > 0:
-                    outcomes += _outcomes(session.receive(left_s))
+                    receive(left_s)
                 session.send(
                     Submit(request_id=next(self._ids), model=self._manifest.model, deadline_s=deadline_s, decision=decision), picture
                 )
             while len(outcomes) < len(pictures):
-                answer = session.receive(deadline_s + 2)
-                assert answer is not None, "the device did not answer"
-                outcomes += _outcomes(answer)
+                assert receive(deadline_s + 2), "the device did not answer"
         return outcomes
 
     def _play(self, label: str, seconds: float = 25.0, per_s: float = 4.0) -> None:
@@ -216,7 +230,7 @@ class Experiments:
                 requests = comparison.requests(seed, len(examples.labels))
                 pictures = [(at_s, examples.sent(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)]
                 with self._driving(drives.rates_of(drive, seed)):
-                    outcomes = self._send(pictures, contender.decision, 0.75)
+                    outcomes = self._send(pictures, None, 0.75, contender.decision)
                 live = comparison.live_cost(outcomes)
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
                 print(f"  drive {seed}: live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%}); {_ended(outcomes)}")
@@ -338,10 +352,6 @@ class Experiments:
 
 
 EXPERIMENTS = ("decisions", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")
-
-
-def _outcomes(received: tuple[object, object] | None) -> list[Outcome]:
-    return [received[0]] if received is not None and isinstance(received[0], Outcome) else []
 
 
 def _ended(outcomes: Sequence[Outcome]) -> str:
