@@ -56,11 +56,14 @@ RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 
 
 def make_pair(varied_share: float = 0.0) -> Pair:
-    """By default without varied episodes, so that another link is drift."""
+    """By default without varied episodes, so that another link is drift.
+
+    Its bursts are tiny and so dense that no load is drift, because a real daemon gets the world's requests as fast as they are computed.
+    """
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=RATE_BYTES_PER_S), delay_s=DELAY_S)
     wan = LinkConfig(rate=ConstantRate(bytes_per_s=2_500_000), delay_s=0.0275)
     scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan), training=TrainingConfig(varied_share=varied_share))
-    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3000.0, burst_s=1e-3))
+    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3e6, burst_s=1e-6))
     return Pair(scenario, make_profile(scenario))
 
 
