@@ -72,7 +72,8 @@ def add_sample(rate: RateFilter, num_bytes: float, sending_s: float, at_s: float
     total_variance = own_variance + jitter_s**2
     if expected_s and abs(error_s) <= OUTLIER_DEVIATIONS * math.sqrt(total_variance):
         gain = own_variance / total_variance
-        rate.s_per_byte = max(expected_s + gain * error_s, expected_s / 2, SHORTEST_S) / num_bytes
+        least_s = min(expected_s / 2, jitter_s)  # a sample cannot tell shorter times apart, so they need several
+        rate.s_per_byte = max(expected_s + gain * error_s, least_s, SHORTEST_S) / num_bytes
         rate.variance *= 1 - gain
         if 2 * num_bytes >= rate.doubted_bytes:  # a smaller payload refutes nothing, because TCP sends its first packets at once
             rate.doubted_bytes = 0.0

@@ -112,3 +112,13 @@ def test_round_trips_behind_a_full_buffer_are_forgotten_when_it_has_drained() ->
         on_pong(link, round_trip_s, True)
     on_ack(link, Transfer(15_000, 0.0), 0.15)
     assert link.rate_bytes_per_s == pytest.approx(125_000)
+
+
+@pytest.mark.parametrize("pause_s", [0.25, 2.0, 5.0])
+def test_one_probe_corrects_the_rate_of_an_outage(pause_s: float) -> None:
+    """No request uses a link that seems so slow, so the next sample comes only seconds later."""
+    link = measured()
+    on_ack(link, Transfer(18_000, 2.0), 10.0)
+    assert link.rate_bytes_per_s < 3000
+    on_ack(link, Transfer(4096, 10.0 + pause_s), 10.0 + pause_s + 0.02 + 4096 / 500_000)
+    assert link.rate_bytes_per_s == pytest.approx(500_000, rel=0.05)
