@@ -239,7 +239,9 @@ class Experiments:
     def _use(self, bundle: Path, digest: str) -> None:
         self._site.start_controller(bundle)
         with self._site.client() as session:
+            until_s = time.monotonic() + 60
             while (policy := session.status().policy) is None or policy.digest != digest:
+                assert time.monotonic() < until_s, f"the device did not take the bundle {digest[:12]} within 60 s"
                 time.sleep(0.1)
 
     @contextmanager

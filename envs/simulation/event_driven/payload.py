@@ -8,8 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, Message, Result, TensorSpec, Tier, Work
+from drlctl.runtime.messages import Decision, Message, Ping, Result, TensorSpec, Tier, Work
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.protocol.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes, seal
@@ -85,6 +86,8 @@ class SimulatedPayloads:
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):
                 return self.work_bytes(decision.variant, stage, decision.codec)
+            case Ping():  # a real probe grows by a byte or two with its sequence number
+                return PROBE_WIRE_BYTES
             case Result():
                 return self._profile.result_bytes
             case _:

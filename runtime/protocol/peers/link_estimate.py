@@ -1,4 +1,4 @@
-"""What the sender knows about a link, from the times of acknowledgements and pings alone. So it is the same on real and emulated links.
+"""Estimates of a link's rate and delay, from the times of acknowledgements and pings.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
 The compiled simulator compiles this module.

@@ -82,10 +82,7 @@ def shortened(scenario: Scenario) -> Scenario:
 
 
 def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ...]) -> None:
-    """Check that each field agrees in at least 98 % of the observations.
-
-    Rates differ slightly, because the size of a node's probe depends on its sequence number.
-    """
+    """Check that each field agrees in at least 98 % of the observations."""
     agree = np.isclose(ours, by_nodes, rtol=1e-2, atol=1e-6)
     rows = [row for row, name in enumerate(RAW_FIELDS) if name not in unlike]
     assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
@@ -98,9 +95,7 @@ def test_it_is_exact(name: str) -> None:
     profile = make_profile(scenario)
     if not scenario.topology.uplink.emulated:  # `with_free_results` changes emulated links only
         profile = msgspec.structs.replace(profile, result_bytes=0)
-    # After a rest one probe alone gives the rate, and in one episode its acknowledgement is 2 ms apart in the two simulators.
-    unlike = ("uplink_rate_bytes_per_s", "uplink_spread") if name == "a device that rests" else ()
-    check(scenario, profile, valid_decisions(profile), unlike)
+    check(scenario, profile, valid_decisions(profile))
 
 
 def test_it_is_exact_with_codecs_and_early_exits() -> None:
