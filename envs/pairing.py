@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model, median_rate
+from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.cost.ranges import median_rate
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile

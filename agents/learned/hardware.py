@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.envs.cost.model import median_rate
+from drlctl.envs.cost.ranges import median_rate
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Machine, Profile
 

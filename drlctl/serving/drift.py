@@ -20,7 +20,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times, plain_state
-from drlctl.envs.cost.model import LinkRange
+from drlctl.envs.cost.ranges import LinkRange
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT

@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.cost.exit_paths import FACTS, decoding_tier, exit_paths_of
+from drlctl.envs.cost.ranges import LinkRange, link_range, median_rate, shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, QueueFactors, Scenario, Techniques
@@ -31,20 +32,10 @@ from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Tier
-from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
-from drlctl.runtime.topology import LinkConfig
-from drlctl.runtime.transport.link_rates import draw_trace
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
-
-RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
-"""Varied episodes (envs/simulation/variation.py) have rates that are so many times lower or higher than the scenario's, delays that are
-so many times shorter, and so many times more requests."""
-LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
-_RATE_SEEDS = range(4)
-"""Seeds of the traces whose median stands for a varying rate."""
 
 
 class PredictedExit(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,17 +61,6 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte)):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
-
-
-class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The rates and delays that a link has in training.  Rates are without the lowest and the highest 2 % of the time."""
-
-    lowest_bytes_per_s: Positive
-    highest_bytes_per_s: Positive
-    delay_s: NotNegative
-    """The shortest."""
-    longest_delay_s: NotNegative = 0.0
-    """0 if the delay does not vary."""
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
@@ -364,7 +344,6 @@ def build_cost_model(
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
     topology = scenario.topology
-    load = scenario.workload
     job = training_job(scenario, profile)
     return CostModel(
         model=profile.model,
@@ -388,8 +367,8 @@ def build_cost_model(
         files=_files(profile, split),
         similarity=_similarity(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
-        link_ranges=(_link_range(scenario, profile.uplink, "uplink"), _link_range(scenario, profile.wan, "wan")),
-        shortest_gap_s=1 / (max(load.rate_per_s, load.burst_rate_per_s) * (HEAVIER if scenario.training.varied_share else 1)),
+        link_ranges=(link_range(scenario, profile.uplink, "uplink"), link_range(scenario, profile.wan, "wan")),
+        shortest_gap_s=shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
         load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
@@ -474,35 +453,3 @@ def _check_profile(profile: Profile, split: str) -> None:
             sizes += [(measured, 0 if profile.table and not measured else stages), (len(variant.head_s.get(tier, ())), exits)]
         if any(got != expected for got, expected in sizes):
             raise InvalidProfile(f"variant {name!r} does not have {stages} stages, {stages + 1} cuts and {exits} exits on every tier")
-
-
-def _link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
-    config: LinkConfig = getattr(scenario.topology, link)
-    lowest = highest = median_rate(config, measured, link)
-    delay_s = measured.delay_s
-    if config.emulated:
-        lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
-        delay_s = config.delay_s
-    if not scenario.training.varied_share:
-        return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
-    shortest_s, longest_s = delay_range_s(delay_s, scenario.workload.deadline_s)
-    return LinkRange(
-        lowest_bytes_per_s=lowest / RATE_FACTOR,
-        highest_bytes_per_s=min(highest * RATE_FACTOR, LARGEST),
-        delay_s=shortest_s,
-        longest_delay_s=longest_s,
-    )
-
-
-def delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
-    """The shortest and the longest delay of a link in varied episodes.  With the longest, a round trip alone misses the deadline."""
-    shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
-    return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
-
-
-def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction: str = "down") -> float:
-    """Median bytes per second towards the device, or away from it ("up").  For a real link it is the measured rate away from it."""
-    if not config.emulated:
-        return max(measured.rate_bytes_per_s, 1.0)
-    rate = config.down_rate if direction == "down" else config.rate
-    return float(np.median([draw_trace(rate, seed, link, direction) for seed in _RATE_SEEDS]))

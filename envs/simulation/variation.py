@@ -5,7 +5,7 @@
     requests       from LIGHTER times fewer to HEAVIER times more
     background     from an idle edge to one with more work than it can do
 
-In a varied episode each of the four changes with the probability CHANGED.  The limits are in envs/cost/model.py, for bundles.
+In a varied episode each of the four changes with the probability CHANGED.  The limits are in envs/cost/ranges.py, for bundles.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import math
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import HEAVIER, RATE_FACTOR, delay_range_s
+from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, delay_range_s
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, background_decision, mean_rate_per_s
 from drlctl.runtime.errors import InvalidProfile

@@ -81,9 +81,10 @@ class Trial:
             return
         self._shadow.append((present_cost, candidate_cost, is_drifting))
         if len(self._shadow) == SHADOW_REQUESTS:
-            present, candidate, drifting = map(statistics.fmean, zip(*self._shadow, strict=True))
-            if drifting > 0.75:
-                self.verdict = Verdict("rejected", "it was trained for other machines or links than these")
+            present_costs, candidate_costs, drifting = zip(*self._shadow, strict=True)
+            present, candidate = statistics.fmean(present_costs), statistics.fmean(candidate_costs)
+            if statistics.fmean(drifting[SHADOW_REQUESTS // 2 :]) > 0.75:  # a drift of the load shows only after many requests
+                self.verdict = Verdict("rejected", "it was trained for other machines, links or loads than these")
             elif not candidate <= present * (1 + SHADOW_TOLERANCE):
                 self.verdict = Verdict("rejected", f"its predicted cost is {candidate:.3f} against {present:.3f}")
 

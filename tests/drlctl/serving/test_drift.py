@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import LinkRange
+from drlctl.envs.cost.ranges import LinkRange
 from drlctl.runtime.messages import Decided, DecisionOrigin, DeviceReport, LinkView, Message, NodeTelemetry, Observation
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.metrics import Metrics

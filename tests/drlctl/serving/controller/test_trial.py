@@ -52,6 +52,13 @@ def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_
     assert reason in trial.verdict.reason
 
 
+def test_the_shadow_rejects_a_candidate_whose_drift_shows_late() -> None:
+    trial = Trial(miss_cost=4.0)
+    for number in range(SHADOW_REQUESTS):
+        trial.shadowed(1.0, 1.0, is_drifting=number >= SHADOW_REQUESTS / 2)
+    assert trial.verdict == ("rejected", "it was trained for other machines, links or loads than these")
+
+
 def test_a_trial_ends_if_no_device_takes_part() -> None:
     trial = Trial(miss_cost=4.0)
     for _ in range(SHADOW_REQUESTS):
