@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import tuned_factors
+from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import pair
@@ -32,22 +33,28 @@ NUM_DRIVES, NUM_REQUESTS, DRIVE_S, STEP_S = 3, 200, 60.0, 0.5
 LEAST_MBIT, MOST_MBIT = 0.01, 100.0
 """The rates that the kernel and the wire can play."""
 SEED, SPLIT = 1, "test"
+OTHERS = "other-uplinks.jsonl"
 
 
 def write_drives(traces: Path, folder: Path) -> list[TraceRate]:
-    """The first minute of the first uplinks in the file, of different groups, whose median is 1 to 15 Mbit/s; a file for each."""
+    """The first minute of the first uplinks in the file, of different groups, whose median is 1 to 15 Mbit/s; a file for each.
+
+    The uplinks of all other groups go into the file OTHERS.  Traces of one group can share samples.
+    """
+    with gzip.open(traces) as lines:
+        uplinks = [trace for trace in map(json.loads, lines) if trace["direction"] == "up"]
     drives: dict[str, TraceRate] = {}
     grid_s = np.arange(0, DRIVE_S + STEP_S, STEP_S)
-    with gzip.open(traces) as lines:
-        for trace in map(json.loads, lines):
-            at_s = np.array(trace["t"]) - trace["t"][0]
-            mbit = np.interp(grid_s[:, None] + np.arange(5) * STEP_S / 5, at_s, trace["mbps"]).mean(1).clip(LEAST_MBIT, MOST_MBIT)
-            if trace["direction"] == "up" and at_s[-1] > DRIVE_S and 1 < np.median(mbit) < 15 and trace["group"] not in drives:
-                path = folder / f"drive-{len(drives) + 1}.jsonl"
-                path.write_text(json.dumps({"t": grid_s.tolist(), "mbps": mbit.tolist()}))
-                drives[trace["group"]] = TraceRate(path=str(path))
-            if len(drives) == NUM_DRIVES:
-                return list(drives.values())
+    for trace in uplinks:
+        at_s = np.array(trace["t"]) - trace["t"][0]
+        mbit = np.interp(grid_s[:, None] + np.arange(5) * STEP_S / 5, at_s, trace["mbps"]).mean(1).clip(LEAST_MBIT, MOST_MBIT)
+        if at_s[-1] > DRIVE_S and 1 < np.median(mbit) < 15 and trace["group"] not in drives:
+            path = folder / f"drive-{len(drives) + 1}.jsonl"
+            path.write_text(json.dumps({"t": grid_s.tolist(), "mbps": mbit.tolist()}))
+            drives[trace["group"]] = TraceRate(path=str(path))
+        if len(drives) == NUM_DRIVES:
+            (folder / OTHERS).write_text("".join(json.dumps(other) + "\n" for other in uplinks if other["group"] not in drives))
+            return list(drives.values())
     sys.exit(f"error: {traces} has fewer than {NUM_DRIVES} such uplinks")
 
 
@@ -65,21 +72,27 @@ class Contender(NamedTuple):
 
 
 class DriveComparison:
-    """The site in `work` with its trained bundle.  The rule is tuned, and the fixed decisions are chosen, on all uplinks in `traces`."""
+    """The site in `work`, on three drives of the file `traces`.
+
+    The rule is tuned, the policy is trained and the fixed decisions are chosen on the file's other uplinks.  The site's own bundle takes
+    part too.  It has seen no measured trace.
+    """
 
     def __init__(self, work: Path, keys: Path, traces: Path) -> None:
         scenario = read_scenario(work / "site.toml")
         scenario = replace(scenario, workload=replace(scenario.workload, num_requests=NUM_REQUESTS))
         self._scenario, self._profile = pair(scenario, load_profile(work / "site.json"))
         self._comparer = RequestComparer(build_cost_model(self._profile, self._scenario, split=SPLIT))
-        self.all_traces = TraceRate(path=str(traces), direction="up")
-        learned = load_bundle(work / "train" / "bundle")
+        self.drives = write_drives(traces, work)
+        self.others = TraceRate(path=str(work / OTHERS))
+        known = with_queue_factors(self._on(self.others), self._profile)
+        learned = train(known, self._profile, out_dir=work / "train-on-traces", resume=True).bundle
         model = learned.manifest.cost_model
-        factors = tuned_factors(self._on(self.all_traces), self._profile, model.decisions)
-        rule = replace(learned.as_rule(), manifest=replace(learned.manifest, cost_model=replace(model, queue_factors=factors)))
+        key = Keyring(keys).own
         self.contenders = {
-            "learned": Contender(work / "train" / "bundle", learned),
-            "tuned rule": Contender(work / "rule", save_bundle(rule, work / "rule", Keyring(keys).own)),
+            "learned": Contender(work / "learned", save_bundle(learned, work / "learned", key)),
+            "tuned rule": Contender(work / "rule", save_bundle(learned.as_rule(), work / "rule", key)),
+            "learned without traces": Contender(work / "train" / "bundle", load_bundle(work / "train" / "bundle")),
             "device-only": self._best_fixed([each for each in model.decisions if each.cuts[0] == self._profile.end(each)]),
             "edge-only": self._best_fixed([each for each in model.decisions if each.cuts == (0, self._profile.end(each))]),
         }
@@ -90,7 +103,7 @@ class DriveComparison:
 
     def _best_fixed(self, decisions: list[Decision]) -> Contender:
         contenders = [Contender(decision=decision) for decision in decisions]
-        return min(contenders, key=lambda contender: self.simulated_costs(contender, self.all_traces, SEED, 32).mean())
+        return min(contenders, key=lambda contender: self.simulated_costs(contender, self.others, SEED, 32).mean())
 
     def requests(self, seed: int, num_examples: int) -> DrawnRequests:
         return draw_requests(self._scenario.workload, seed, num_examples)

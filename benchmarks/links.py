@@ -200,6 +200,20 @@ class Experiments:
         self._play("controller killed")
         self._site.start_controller(self._bundle)
 
+    def waiting(self) -> None:
+        """How much later a request leaves the device if the policy decides it and not the client, over the policy's own time."""
+        self._requests(6)
+        decided, given = (
+            [one.breakdown for one in self._requests(15, decision=decision) if one.decision and not one.decision.cuts[0]]
+            for decision in (None, self._to_edge)
+        )
+        own_s = np.median([parts.decision_s for parts in decided])
+        with_s, without_s = (
+            np.median([parts.preprocess_s + parts.decision_s + parts.serialise_s[0] for parts in each]) for each in (decided, given)
+        )
+        print(f"a request leaves after {with_s * 1e3:.2f} ms, and with the client's decision after {without_s * 1e3:.2f} ms")
+        print(f"the policy takes {own_s * 1e3:.2f} ms, and the wait is {(with_s - without_s) / own_s:.2f} times that")
+
     def rough(self) -> None:
         """Loss, another upload, and the uplinks of three drives."""
         self._network.set_link(20, loss=0.02)
@@ -214,19 +228,20 @@ class Experiments:
                     self._play(f"drive {number}", drives.DRIVE_S, per_s=2)
 
     def drives(self) -> None:
-        """The cost of four policies on three drives, with the scenario's bursts: live, and simulated with the same requests."""
+        """The cost of five policies on three drives, with the scenario's bursts: live, and simulated with the same requests."""
         if self._trace is None:
             print("needs --trace")
             return
         comparison = drives.DriveComparison(self._site.work, self._site.keys("me"), self._trace)
         examples = load_sample(self._model_dir, drives.SPLIT)
-        traces = drives.write_drives(self._trace, self._site.work)
         for name, contender in comparison.contenders.items():
             if contender.path is not None and contender.bundle is not None:
                 self._use(contender.path, contender.bundle.manifest.digest)
-            everywhere = comparison.simulated_costs(contender, comparison.all_traces, 100, 1000).mean()
-            print(f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on all uplinks {everywhere:.3f}")
-            for seed, drive in enumerate(traces, start=1):
+            everywhere = comparison.simulated_costs(contender, comparison.others, 100, 1000).mean()
+            print(
+                f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on the other uplinks {everywhere:.3f}"
+            )
+            for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
                 pictures = [(at_s, examples.sent(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)]
                 with self._driving(drives.rates_of(drive, seed)):
@@ -353,7 +368,7 @@ class Experiments:
         return "another peer gets no chunk"
 
 
-EXPERIMENTS = ("decisions", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")
+EXPERIMENTS = ("decisions", "waiting", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")
 
 
 def _ended(outcomes: Sequence[Outcome]) -> str:
@@ -367,7 +382,7 @@ def main() -> None:
     parser.add_argument("work", type=Path)
     parser.add_argument("model")
     parser.add_argument("photos", type=Path, help="folder with JPEG files")
-    parser.add_argument("experiments", nargs="*", default=EXPERIMENTS, help=f"of {', '.join(EXPERIMENTS)} [default: all, in 30 minutes]")
+    parser.add_argument("experiments", nargs="*", default=EXPERIMENTS, help=f"of {', '.join(EXPERIMENTS)} [default: all, in 35 minutes]")
     parser.add_argument("--trace", type=Path, help="measured rates, .jsonl.gz, for the experiments rough and drives")
     parser.add_argument("--ipv6", action="store_true", help="a network without IPv4; not for the experiment rough")
     given = parser.parse_args()

@@ -178,7 +178,7 @@ class DeviceMachine:
                 case Chosen():
                     out += self._act(self._carry_out(effect, at_s), at_s)
                 case Finished():
-                    out.append(self._on_finished(effect, at_s))
+                    out += self._on_finished(effect, at_s)
                 case Failed():
                     out.append(self._answer(self.requests[effect.task.request_id], effect.status, effect.message, at_s))
                 case Lost():
@@ -280,19 +280,22 @@ class DeviceMachine:
         request.above_s = ()
         request.task.begin_again(request.input)
 
-    def _on_finished(self, finished: Finished, at_s: float) -> Send:
+    def _on_finished(self, finished: Finished, at_s: float) -> list[Send]:
         task = finished.task
         request = self.requests[task.request_id]
-        if request.overdue is not None and task is request.overdue.task:
-            self.outcomes.backup_ended(request, request.overdue, at_s)
-            request = request.overdue
         assert task.decision is not None, "a task finishes after its decision"
         answer = self._read(self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)
+        if request.overdue is not None and task is request.overdue.task:
+            if answer is None:  # the device goes on computing
+                self.node.pipeline.tasks[task.request_id] = request.task
+                return []
+            self.outcomes.backup_ended(request, request.overdue, at_s)
+            request = request.overdue
         if answer is None:
-            return self._answer(request, "internal", "the exit's answer has the wrong size or is not finite", at_s)
+            return [self._answer(request, "internal", "the exit's answer has the wrong size or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
         self.intake.answered(request, answer)
-        return self._answer(request, "ok", "", at_s, answer, finished.logits if request.submit.with_output else NO_PAYLOAD)
+        return [self._answer(request, "ok", "", at_s, answer, finished.logits if request.submit.with_output else NO_PAYLOAD)]
 
     def _answer(
         self,

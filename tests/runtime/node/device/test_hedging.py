@@ -72,6 +72,13 @@ def test_nothing_from_above_ends_the_devices_computation(status: Status | None) 
     assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
 
 
+def test_a_broken_answer_from_above_does_not_end_the_devices_computation() -> None:
+    device, run = overdue()
+    broken = received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS * math.nan], at_s=1.37, source="up")
+    assert not sent(device.handle(broken), "down")
+    assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
+
+
 def test_a_clients_own_decision_is_kept() -> None:
     device = make_device()
     device.handle(submit(1, 1.0, TO_EDGE, DEADLINE_S))
