@@ -1,0 +1,69 @@
+"""The range of links and loads that a training covers.  A bundle keeps it, because a state outside of it is drift."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
+from drlctl.runtime.profiling.profile import LinkProfile
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import draw_trace
+
+RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
+"""Varied episodes (envs/simulation/variation.py) have rates that are so many times lower or higher than the scenario's, delays that are
+so many times shorter, and so many times more requests."""
+LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
+_RATE_SEEDS = range(4)
+"""Seeds of the traces whose median stands for a varying rate."""
+
+
+class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The rates and delays that a link has in training.  Rates are without the lowest and the highest 2 % of the time."""
+
+    lowest_bytes_per_s: Positive
+    highest_bytes_per_s: Positive
+    delay_s: NotNegative
+    """The shortest."""
+    longest_delay_s: NotNegative = 0.0
+    """0 if the delay does not vary."""
+
+
+def link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
+    """The range of the `uplink` or the `wan` in a training for this scenario."""
+    config: LinkConfig = getattr(scenario.topology, link)
+    lowest = highest = median_rate(config, measured, link)
+    delay_s = measured.delay_s
+    if config.emulated:
+        lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
+        delay_s = config.delay_s
+    if not scenario.training.varied_share:
+        return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
+    shortest_s, longest_s = delay_range_s(delay_s, scenario.workload.deadline_s)
+    return LinkRange(
+        lowest_bytes_per_s=lowest / RATE_FACTOR,
+        highest_bytes_per_s=min(highest * RATE_FACTOR, LARGEST),
+        delay_s=shortest_s,
+        longest_delay_s=longest_s,
+    )
+
+
+def delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
+    """The shortest and the longest delay of a link in varied episodes.  With the longest, a round trip alone misses the deadline."""
+    shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
+    return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
+
+
+def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction: str = "down") -> float:
+    """Median bytes per second towards the device, or away from it ("up").  For a real link it is the measured rate away from it."""
+    if not config.emulated:
+        return max(measured.rate_bytes_per_s, 1.0)
+    rate = config.down_rate if direction == "down" else config.rate
+    return float(np.median([draw_trace(rate, seed, link, direction) for seed in _RATE_SEEDS]))
+
+
+def shortest_gap_s(scenario: Scenario) -> float:
+    """Mean time between two requests in the heaviest bursts of a training for this scenario."""
+    load = scenario.workload
+    return 1 / (max(load.rate_per_s, load.burst_rate_per_s) * (HEAVIER if scenario.training.varied_share else 1))
