@@ -313,7 +313,6 @@ def running(directory: str, num_stages: int) -> Iterator[Ask]:
         def ask(request: Any) -> Any:
             wanted = next(cuts)
             answer = client.infer(request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True)
-            assert answer.tensors, answer.outcome
             assert answer.outcome.decision is not None
             assert answer.outcome.decision.cuts == wanted, answer.outcome
             return answer

@@ -31,18 +31,19 @@ if TYPE_CHECKING:
     from drlctl.envs.features.encoder import Encoder
     from drlctl.envs.make import make_live_devices
     from drlctl.envs.scenario import Scenario, load_scenario
-    from drlctl.runtime.errors import DrlctlError
+    from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
-    from drlctl.system.client import Answer, Client
+    from drlctl.system.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
+    from drlctl.system.client import AsyncClient, Client
 
 __version__ = "0.2.0.dev0"
 
 __all__ = [
     "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
     "make_sb3_vec", "make_live_devices",
-    "Client", "Answer",
+    "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
-    "DrlctlError",
+    "DrlctlError", "InvalidInput", "PeerLost",
 ]  # fmt: skip
 
 _MODULES = {
@@ -54,9 +55,10 @@ _MODULES = {
     "drlctl.envs.features.encoder": ("Encoder",),
     "drlctl.envs.make": ("make_live_devices",),
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
-    "drlctl.runtime.errors": ("DrlctlError",),
+    "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
-    "drlctl.system.client": ("Answer", "Client"),
+    "drlctl.system.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
+    "drlctl.system.client": ("AsyncClient", "Client"),
 }
 """The public names by the module that defines them."""
 

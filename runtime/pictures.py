@@ -267,12 +267,20 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
         _turn_upright(image)
         if image.size != decoded_size:
             full_size = full_size[::-1]
-        shown = _eight_bits(image, image.format)
-        if shown.has_transparency_data:
-            shown = _on_white(shown)
+        shown = _as_shown(image, image.format)
         if frame is None:
             return shown.convert(mode)
         return frame.fit(shown if shown.mode == mode else shown.convert(mode), frame.place(*full_size))
+
+
+def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
+    """A copy of a picture in memory, as `read_picture` would read it from a file.  Raises InvalidPicture."""
+    with _reading("the image"):
+        _check_pixels(image, MAX_PIXELS)
+        own = image.copy()
+        _turn_upright(own)
+        shown = _as_shown(own, image.format)
+        return shown if shown.mode == mode else shown.convert(mode)
 
 
 def read_file(file: Path) -> np.ndarray:
@@ -374,6 +382,12 @@ def _is_on_its_side(image: Image.Image) -> bool:
         return False
 
 
+def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
+    """The picture with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
+    shown = _eight_bits(image, kind)
+    return _on_white(shown) if shown.has_transparency_data else shown
+
+
 def _on_white(image: Image.Image) -> Image.Image:
     """A picture with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
     front = image if image.mode == "RGBA" else image.convert("RGBA")
@@ -397,11 +411,20 @@ def _eight_bits(image: Image.Image, kind: str | None) -> Image.Image:
 @contextmanager
 def _opened(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
+    name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", io.BytesIO(source))
+    with _reading(name), Image.open(file, formats=FORMATS) as image:
+        _check_pixels(image, max_pixels)
+        yield image
+
+
+@contextmanager
+def _reading(name: str) -> Iterator[None]:
     try:
-        with Image.open(source if isinstance(source, Path) else io.BytesIO(source), formats=FORMATS) as image:
-            if image.width * image.height > max_pixels or max(image.size) > MAX_SIDE:
-                raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and {MAX_SIDE} on a side")
-            yield image
+        yield
     except Exception as exc:
-        name = str(source) if isinstance(source, Path) else f"the file of {len(source)} bytes"
         raise InvalidPicture(f"{name} is not a picture that can be read: {exc}") from exc
+
+
+def _check_pixels(image: Image.Image, max_pixels: int) -> None:
+    if not 0 < image.width * image.height <= max_pixels or max(image.size) > MAX_SIDE:
+        raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and {MAX_SIDE} on a side")

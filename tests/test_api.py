@@ -35,7 +35,7 @@ def test_examples_and_pages_use_nothing_else() -> None:
     assert re.findall(r"(?:from|import) drlctl\..*", text) == []
     imported = {name for names in re.findall(r"from drlctl import ([\w, ]+)", text) for name in names.split(", ")}
     called = set(re.findall(r"(?<![\w/.-])drlctl\.(?:\w+\.)*?(\w+)\(", text))
-    assert {"train", "Decision"} <= imported | called <= {*drlctl.__all__, "infer"}
+    assert {"train", "Decision"} <= imported | called <= {*drlctl.__all__, "infer", "infer_batch"}
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import PolicySummary
+from drlctl.system.submitter import RequestOptions
 
 
 class Section(NamedTuple):
@@ -72,7 +73,7 @@ print(f"cost of the episode: {cost:.1f}")
     Section(
         "Requests",
         """\
-`Client` sends pictures or arrays to a running system, for example that of `drlctl up`:
+`Client` and `AsyncClient` send pictures or arrays to a running system, for example that of `drlctl up`:
 
 ```python
 import drlctl
@@ -81,9 +82,9 @@ with drlctl.Client() as client:
     print(client.infer("photo.jpg").answer)
 ```
 
-[examples/ask_system.py](../../examples/ask_system.py) is a complete script.""",
+[Ask from Python](../how-to/ask-from-python.md) has all inputs and errors.""",
         "",
-        (drlctl.Client, drlctl.Client.infer, drlctl.Answer),
+        (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
     ),
     Section(
         "Stable-Baselines3",
@@ -123,7 +124,17 @@ print(drlctl.simulate("calm", First)[0].latency_s)
         " names to `PolicySummary`, which also has [the metrics](metrics.md) as fields. `drlctl.Scenario` has the keys of"
         " [scenario files](scenario.md) as fields.",
         "",
-        (PolicySummary, Record, drlctl.Outcome, drlctl.DrlctlError),
+        (
+            PolicySummary,
+            Record,
+            drlctl.Outcome,
+            drlctl.DrlctlError,
+            drlctl.InvalidInput,
+            drlctl.PeerLost,
+            drlctl.RequestFailed,
+            drlctl.DeadlineMissed,
+            drlctl.Overloaded,
+        ),
     ),
 )
 
@@ -150,7 +161,7 @@ def _describe(member: type | Callable[..., Any]) -> Iterator[str]:
     if isinstance(member, type):
         inherited = {name for base in member.__mro__[1:] for name in vars(base)}
         own = [(name, value) for name, value in vars(member).items() if not name.startswith("_") and name not in inherited]
-        rows = [(f"`{field}`", meaning) for field, meaning in field_docstrings(member).items()] if issubclass(member, Struct) else []
+        rows = [(f"`{field}`", meaning) for field, meaning in field_docstrings(member).items()] if issubclass(member, Struct | dict) else []
         rows += [(f"`{name}`", first_paragraph(value.__doc__)) for name, value in own if isinstance(value, FunctionType | property)]
         yield from [table(("member", "meaning"), rows)] if rows else []
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from drlctl.runtime.messages import Outcome
-    from drlctl.system.client import Answer
+    from drlctl.system.answers import Answer
 
 BAR_CHARS = 40
 SHOWN_OBJECTS = 5
@@ -35,6 +35,12 @@ def command(
     address: Annotated[
         str, typer.Option(help="Address of the device, as it prints it when it starts [default: that of the running `drlctl up`].")
     ] = "",
+    model: Annotated[str, typer.Option(help="One of the device's models [default: its first].")] = "",
+    tenant: Annotated[str, typer.Option(help="Tenant whose share of the nodes the request uses [default: the first].")] = "",
+    max_similarity: Annotated[
+        float,
+        typer.Option(min=0, max=1, help="How much of the picture may be rebuilt from what leaves the device; with 0, nothing leaves it."),
+    ] = 1.0,
     decision: Annotated[
         str,
         typer.Option(
@@ -70,13 +76,21 @@ def command(
 
     Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
     """
+    from drlctl.system.answers import RequestFailed
     from drlctl.system.client import Client
+    from drlctl.system.submitter import RequestOptions
 
+    options = RequestOptions(
+        model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink
+    )
     with Client(address, state, insecure) as client:
         if rate is not None:
-            _summarise(client.repeat(data, rate, count, index=index, decision=decision, deadline_s=deadline, ink=ink), count, as_json)
+            _summarise(client.repeat(data, rate, count, **options), count, as_json)
             return
-        answer = client.infer(data, index=index, decision=decision, deadline_s=deadline, ink=ink)
+        try:
+            answer = client.infer(data, **options)
+        except RequestFailed as exc:
+            answer = exc.answer
     if output is not None and answer.tensors:
         _save(answer.tensors, output)
     if as_json:

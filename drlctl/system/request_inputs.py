@@ -1,24 +1,27 @@
-"""Conversion of a client's data to the tensors of a request: files of pictures, sounds and arrays, and arrays."""
+"""Conversion of a client's data to the tensors of a request: files of pictures, sounds and arrays, pictures in memory, and arrays."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
+from numpy.typing import ArrayLike
+from PIL import Image
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.tensor_types import TensorType, to_message
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.models.datasets.arrays import by_example, has_dtype, in_order, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
-from drlctl.runtime.pictures import read_file, read_header
+from drlctl.runtime.pictures import channels_first, convert_picture, read_file, read_header
 from drlctl.system.pictures import load_drawing
 
-Data = str | Path | np.ndarray | Mapping[str, np.ndarray]
-"""The path of a picture, a sound or a file of arrays, the array of a model with one input, or arrays by the names of the model's inputs."""
+Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
+"""The input of one request.  docs/how-to/ask-from-python.md has all kinds."""
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""
@@ -28,26 +31,50 @@ class RequestInput(NamedTuple):
     """The input of a request."""
 
     tensors: list[np.ndarray]
+    """They share no memory with the caller's data, which may change while the request is under way."""
     picture_size: tuple[int, int] | None = None
-    """Width and height of a picture file."""
+    """Width and height of a picture before it was resized."""
     notes: tuple[str, ...] = ()
     """The parts of the data that the model does not get."""
 
 
-def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None) -> RequestInput:
+def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False) -> RequestInput:
     """The input of a request to the model.
 
     `index`: the example to take from a file of arrays.  `ink`: prepare a picture as a drawing; None: if the model was trained on `digits`.
-    Raises InvalidDataset for a file that cannot be read, InvalidTensor for arrays that do not fit, and InvalidInput for a wrong index.
+    `bgr`: the channels of a camera's array are in OpenCV's order.
+    Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
     """
-    if not isinstance(data, str | Path):
-        arrays = in_order(data if isinstance(data, Mapping) else {"input": data}, manifest.input_names, "the request")
-        return RequestInput([_fitted(*each) for each in zip(arrays, _types(manifest, arrays[0]), strict=True)])
-    path = Path(data)
+    is_drawing = manifest.dataset == DRAWINGS if ink is None else ink
+    if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
+        data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
+    if isinstance(data, str | os.PathLike):
+        return _from_file(Path(data), manifest, index, is_drawing)
+    if isinstance(data, bytes | bytearray | memoryview):
+        return _from_content(bytes(data), manifest, is_drawing)
+    if isinstance(data, Image.Image):
+        return _from_image(data, manifest, is_drawing)
+    given = in_order(data if isinstance(data, Mapping) else {"input": data}, manifest.input_names, "the request")
+    first = _as_array(given[0])
+    if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
+        if first.ndim == 1:
+            return _from_content(first.tobytes(), manifest, is_drawing)
+        if _is_frame(first, manifest):
+            return _from_image(_to_image(first, bgr), manifest, is_drawing)
+    if bgr:
+        raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
+    return RequestInput([_fitted(*each, manifest) for each in zip(given, _types(manifest, first), strict=True)])
+
+
+# ---------------------------------------------------------------- files
+
+
+def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> RequestInput:
     if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
-        return _read_sound(path, manifest)
+        return _from_sound(path, manifest)
     if not is_array_file(path):
-        return _read_picture(path, manifest, manifest.dataset == DRAWINGS if ink is None else ink)
+        _check_takes_pictures(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
+        return RequestInput([load_drawing(path, manifest.input)]) if is_drawing else _from_picture_file(read_file(path), manifest)
     found = read_arrays(path, manifest.input_names)
     columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
     count = len(columns[0])
@@ -55,6 +82,77 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         raise InvalidInput(f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}")
     notes = (f"the model got example {index} of the file's {count}",) if count > 1 else ()
     return RequestInput([np.asarray(column[index]) for column in columns], notes=notes)
+
+
+def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> RequestInput:
+    """The bytes of a file."""
+    if manifest.sampling_rate_hz:
+        return _from_sound(content, manifest)
+    _check_takes_pictures(manifest, "bytes")
+    if is_drawing:
+        return RequestInput([load_drawing(content, manifest.input)])
+    return _from_picture_file(np.frombuffer(content, np.uint8), manifest)
+
+
+def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
+    """All samples if the model takes any number of them, else as many as it takes."""
+    samples = read_samples(file, manifest.sampling_rate_hz)
+    whole = (*manifest.input.shape[:-1], len(samples))
+    shape = whole if manifest.own_inputs and manifest.own_inputs[0].allows(whole) else manifest.input.shape
+    tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
+    if tensor.size >= len(samples):
+        return RequestInput([tensor])
+    kept_s, length_s = (count / manifest.sampling_rate_hz for count in (tensor.size, len(samples)))
+    return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
+
+
+# ---------------------------------------------------------------- pictures
+
+
+def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
+    """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
+    width, height, is_animated = read_header(content.data)
+    frames = ("the model saw only the first of the file's frames",) if is_animated else ()
+    return RequestInput([content], (width, height), (*_crop_notes(manifest, width, height), *frames))
+
+
+def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
+    """A picture in memory is resized here, as nodes would resize its file.  It is sent as pixels, uint8 [1, C, H, W]."""
+    _check_takes_pictures(manifest, "pictures")
+    if is_drawing:
+        return RequestInput([load_drawing(image, manifest.input)])
+    upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
+    pixels = np.ascontiguousarray(channels_first(manifest.frame.fit(upright)))[None]
+    return RequestInput([pixels], upright.size, _crop_notes(manifest, *upright.size))
+
+
+def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
+    """Whether an array is a picture as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
+    return array.ndim == 2 or (array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:])
+
+
+def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
+    if frame.ndim == 2 or frame.shape[2] == 1:
+        return Image.fromarray(frame.reshape(frame.shape[:2]))
+    image = Image.fromarray(frame)
+    if not bgr:
+        return image
+    blue, green, red, *alpha = image.split()
+    return Image.merge(image.mode, (red, green, blue, *alpha))
+
+
+def _crop_notes(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
+    share = manifest.frame.seen_share(width, height)
+    return (f"the model saw only the centre, {share:.0%} of the picture",) if share < 0.995 else ()
+
+
+def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the arrays") -> None:
+    if manifest.pictures is None:
+        expected = ", ".join(f"{own.name} {own}" for own in _types(manifest, np.empty(0)))
+        raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}")
+
+
+# ---------------------------------------------------------------- arrays
 
 
 def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
@@ -66,37 +164,44 @@ def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
     return [TensorType(name=name, **msgspec.structs.asdict(spec)) for name, spec in inputs]
 
 
-def _fitted(tensor: np.ndarray, own: TensorType) -> np.ndarray:
-    """The tensor as a message carries it.  A batch axis of one may be missing."""
-    tensor = np.asarray(tensor)
-    fitted = tensor if own.allows(tensor.shape) else tensor[None]
+def _as_array(data: Any) -> np.ndarray:
+    """Arrays of numpy, tensors of PyTorch and nested lists, with numbers or texts."""
+    try:
+        array = np.asarray(data)
+    except (TypeError, ValueError, RuntimeError) as exc:  # such as for a tensor on a GPU
+        raise InvalidTensor(f"cannot make an array of the {type(data).__name__}: {exc}") from exc
+    if array.dtype.kind == "O" and not all(isinstance(each, str) for each in array.flat):
+        raise InvalidTensor(
+            f"expected a path, the bytes of a file, a PIL image, an array, or a dict of arrays, got {type(data).__name__};"
+            " `infer_batch` takes several"
+        )
+    return array
+
+
+def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
+    """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
+    tensor = _as_array(data)
+    fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, is_typed=hasattr(data, "dtype"))
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
-        raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {tensor.dtype}{list(tensor.shape)}")
+        hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`" if manifest.pictures is not None else ""
+        raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
     return to_message(fitted)
 
 
-def _read_sound(path: Path, manifest: Manifest) -> RequestInput:
-    """All samples if the model takes any number of them, else as many as it takes."""
-    samples = read_samples(path, manifest.sampling_rate_hz)
-    whole = (*manifest.input.shape[:-1], len(samples))
-    shape = whole if manifest.own_inputs and manifest.own_inputs[0].allows(whole) else manifest.input.shape
-    tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
-    if tensor.size >= len(samples):
-        return RequestInput([tensor])
-    kept_s, length_s = (count / manifest.sampling_rate_hz for count in (tensor.size, len(samples)))
-    return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
+def _with_dtype(tensor: np.ndarray, own: TensorType, is_typed: bool) -> np.ndarray:
+    """A copy.  Floats get the input's precision, and integers its width if they fit.
+
+    Arrays of integers do not become floats, because they may be pixels that were not normalised.  Python's own numbers do.
+    """
+    wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
+    is_whole = tensor.dtype.kind in "iu"
+    if wanted.kind == "f" and (tensor.dtype.kind == "f" or (is_whole and not is_typed)):
+        with np.errstate(over="ignore"):
+            return tensor.astype(wanted)
+    if wanted.kind in "iu" and is_whole and np.array_equal(narrowed := tensor.astype(wanted), tensor):
+        return narrowed
+    return tensor.copy()
 
 
-def _read_picture(path: Path, manifest: Manifest, ink: bool) -> RequestInput:
-    """The content of the file, which nodes decode, uint8 [number of bytes]; for a drawing, the model's input."""
-    if manifest.pictures is None:
-        expected = ", ".join(f"{own.name} {own}" for own in _types(manifest, np.empty(0)))
-        raise InvalidTensor(f"{manifest.model!r} takes no {path.suffix} files; give a file of numpy.savez with the arrays {expected}")
-    if ink:
-        return RequestInput([load_drawing(path, manifest.input)])
-    content = read_file(path)
-    width, height, is_animated = read_header(content.data)
-    share = manifest.frame.seen_share(width, height)
-    notes = [f"the model saw only the centre, {share:.0%} of the picture"] if share < 0.995 else []
-    notes += ["the model saw only the first of the file's frames"] if is_animated else []
-    return RequestInput([content], (width, height), tuple(notes))
+def _describe(tensor: np.ndarray) -> str:
+    return f"{tensor.dtype}{list(tensor.shape)}"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import math
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import TypeVar
 
-import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, NotAllowed, PeerLost
@@ -37,6 +35,8 @@ Answer = TypeVar("Answer")
 
 CONNECT_S = 5.0
 RETRY_S = 0.02
+LATE_S = 1.0
+"""A device that has not ended a request so long after its deadline counts as lost."""
 
 SESSION_ID_BITS = 48
 """Highest bit of the request ids of sessions. Ids of episodes (envs/live/system.py) never have it."""
@@ -116,50 +116,17 @@ class Session:
         decision: Decision | None = None,
         *,
         fresh: bool = False,
-        version: str = "",
     ) -> tuple[Outcome, list[np.ndarray]]:
         """Like `infer`, with all inputs of a model, and also returning the outputs of the exit that answered; none if the request failed.
 
-        Both are in the manifest's order, and must fit into one message. `version` as in Submit.
+        Both are in the manifest's order, and must fit into one message.
         """
-        submit = Submit(
-            request_id=next(self._ids),
-            model=model,
-            deadline_s=deadline_s,
-            decision=decision,
-            fresh=fresh,
-            with_output=True,
-            version=version,
-        )
+        submit = Submit(request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, fresh=fresh, with_output=True)
         return self._submit(submit, *tensors)
-
-    def repeat(self, submit: Submit, tensors: Sequence[np.ndarray], gaps_s: Iterable[float]) -> Iterator[Outcome]:
-        """Send the request again after each gap, without waiting for answers, and yield the outcomes as they arrive.
-
-        Raises PeerLost if one is missing a second after its deadline, and NotAllowed if the key lacks the role.
-        """
-        gaps = iter(gaps_s)
-        limits_s = dict[int, float]()
-        due_s = time.perf_counter() + next(gaps, math.inf)
-        while limits_s or due_s < math.inf:
-            limit_s = next(iter(limits_s.values()), math.inf)
-            received = self.receive(max(0.0, min(due_s, limit_s) - time.perf_counter()))
-            if received is not None:
-                if isinstance(answer := received[0], Refused):
-                    raise NotAllowed(f"{self.address}: {answer.message}")
-                if isinstance(answer, Outcome) and limits_s.pop(answer.request_id, None) is not None:
-                    yield answer
-            elif (now_s := time.perf_counter()) > limit_s:
-                raise PeerLost(f"{self.address} did not answer within {submit.deadline_s + 1:g} s")
-            elif now_s >= due_s:
-                request_id = next(self._ids)
-                self.send(msgspec.structs.replace(submit, request_id=request_id, waited_s=now_s - due_s), *tensors)
-                limits_s[request_id] = time.perf_counter() + submit.deadline_s + 1.0
-                due_s += next(gaps, math.inf)
 
     def _submit(self, submit: Submit, *inputs: np.ndarray) -> tuple[Outcome, list[np.ndarray]]:
         self.send(submit, *inputs)
-        answer, tensors = self._answer_with_tensors(submit.request_id, submit.deadline_s + 1.0)
+        answer, tensors = self._answer_with_tensors(submit.request_id, submit.deadline_s + LATE_S)
         return self._of_kind(answer, Outcome), tensors
 
     def status(self, timeout_s: float = CONNECT_S) -> StatusReport:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import warnings
 from collections.abc import Sequence
@@ -27,11 +28,11 @@ def read_rate_hz(file: Path) -> int:
     return _read(file)[0]
 
 
-def read_samples(file: Path, rate_hz: int) -> np.ndarray:
+def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
     """The mean of a file's channels, float32 [number of samples].  Raises InvalidDataset, also for another sampling rate."""
     found_hz, values = _read(file)
     if found_hz != rate_hz:
-        raise InvalidDataset(f"{file} must have {rate_hz} samples per second, got {found_hz}; convert it first")
+        raise InvalidDataset(f"{_name(file)} must have {rate_hz} samples per second, got {found_hz}; convert it first")
     if values.dtype.kind in "iu":
         limits = np.iinfo(values.dtype)
         half = (limits.max + 1 - limits.min) / 2
@@ -50,12 +51,16 @@ def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool 
     return fitted.reshape(shape)
 
 
-def _read(file: Path) -> tuple[int, np.ndarray]:
+def _name(file: Path | bytes) -> str:
+    return str(file) if isinstance(file, Path) else f"the file of {len(file)} bytes"
+
+
+def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
     """Sampling rate, and samples [T] or [T, number of channels], of a file with integers or floats."""
     from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
 
     try:
         with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata
-            return wavfile.read(file)
+            return wavfile.read(file if isinstance(file, Path) else io.BytesIO(file))
     except Exception as exc:  # scipy raises errors of many kinds for damaged files
-        raise InvalidDataset(f"{file} is not a sound that can be read: {exc}") from exc
+        raise InvalidDataset(f"{_name(file)} is not a sound that can be read: {exc}") from exc

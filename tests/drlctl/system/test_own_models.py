@@ -20,6 +20,7 @@ from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manife
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.files import cache_dir, models_dir, write_json
+from drlctl.runtime.messages import Submit
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
@@ -30,7 +31,10 @@ from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import silent
 from drlctl.runtime.topology import Topology
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.fallback import DeviceFallback
+from drlctl.system.answers import RequestFailed
 from drlctl.system.client import Client
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
 from drlctl.system.remote import check_versions
@@ -88,17 +92,21 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         serving(node("edge", old if behind == "edge" else new, cloud.address)) as edge,
         serving(node("device", new, edge.address)) as device,
         Client(device.address) as client,
+        Context() as context,
+        Session(context, device.address) as session,
     ):
-        wait_for_all_tiers(client._session)
+        wait_for_all_tiers(session)
         for p, q in combinations_with_replacement(range(end + 1), 2):
-            answer = client.infer(INPUTS[:1], decision=f"fp32 x0 d{p}-e{q}", deadline_s=30.0)
+            try:
+                answer = client.infer(INPUTS[:1], decision=f"fp32 x0 d{p}-e{q}", deadline_s=30.0)
+            except RequestFailed as exc:
+                answer = exc.answer
             needs_old = (p if behind == "edge" else q) < end
             assert (answer.answer, answer.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
         assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
-        report = client._session.status()
-        client.manifest = before  # as if the device had restarted since the client connected
-        assert client.infer(INPUTS[:1], deadline_s=30.0).outcome.status == "bad_input"
-        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["bad_input"]
+        report = session.status()
+        session.send(Submit(request_id=1, model="net", deadline_s=30.0, version=before.version), INPUTS[:1])
+        assert session.answer(1, 30.0).status == "bad_input"
     difference = f"has version {before.version} of net, expected {after.version}; copy"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
     with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 from typing import Any
 
@@ -120,3 +121,90 @@ def test_what_does_not_fit_is_explained(data: Any, options: dict[str, int], erro
     np.savez(tmp_path / "a.npz", ids=IDS, mask=MASK)
     with pytest.raises(error, match=message):
         to_tensors(tmp_path / data if isinstance(data, str) else data, TEXTS, **options)
+
+
+def photograph(height: int, width: int, channels: int) -> np.ndarray:
+    return np.random.default_rng(0).integers(0, 256, (height, width, channels), np.uint8)
+
+
+def as_png(image: Image.Image, **options: Any) -> bytes:
+    image.save(file := io.BytesIO(), "PNG", **options)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(
+    "spec", [PictureInput(resize=10), PictureInput(fit="letterbox", interpolation="opencv"), PictureInput(fit="stretch")]
+)
+@pytest.mark.parametrize("shape", [(30, 50, 3), (8, 8, 3), (3, 2, 3), (20, 9, 4), (20, 9, 1)])
+def test_a_picture_in_memory_gives_the_pixels_that_nodes_decode_from_its_file(spec: PictureInput, shape: tuple[int, int, int]) -> None:
+    model = msgspec.structs.replace(PHOTOS, pictures=spec)
+    frame = photograph(*shape)
+    image = Image.fromarray(frame[..., 0] if shape[2] == 1 else frame)
+    file = to_input(as_png(image), model)
+    opencv = frame[..., [2, 1, 0, 3][: shape[2]]] if shape[2] > 1 else frame
+    for sent in (to_input(image, model), to_input(frame, model), to_input(np.asarray(image), model), to_input(opencv, model, bgr=True)):
+        np.testing.assert_array_equal(sent.tensors[0], model.decode(file.tensors[0]))
+        assert (sent.picture_size, sent.notes) == ((shape[1], shape[0]), file.notes)
+
+
+def test_an_image_is_turned_upright_and_stays_as_it_was() -> None:
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    content = as_png(Image.fromarray(photograph(10, 30, 3)), exif=exif)
+    image = Image.open(io.BytesIO(content))
+    sent = to_input(image, PHOTOS)
+    np.testing.assert_array_equal(sent.tensors[0], PHOTOS.decode(np.frombuffer(content, np.uint8)))
+    assert (sent.picture_size, image.size) == ((10, 30), (30, 10))
+
+
+def test_drawings_and_sounds_in_memory_are_read_as_their_files(tmp_path: Path) -> None:
+    drawing = Path(__file__).parents[3] / "examples" / "seven.png"
+    sound = save_sound(tmp_path / "a.wav", np.full((4, 1), 16384))
+    sounds = msgspec.structs.replace(manifest({"input": TensorSpec(shape=(1, 6), dtype="float32")}), sampling_rate_hz=RATE_HZ)
+    np.testing.assert_array_equal(to_tensors(sound.read_bytes(), sounds), to_tensors(sound, sounds))
+    digits = manifest(GREY, "digits")
+    with Image.open(drawing) as image:
+        for data in (drawing.read_bytes(), np.fromfile(drawing, np.uint8), image, np.asarray(image.convert("RGBA"))):
+            np.testing.assert_array_equal(to_tensors(data, digits), to_tensors(drawing, digits))
+
+
+FLOATS = manifest({"x": TensorSpec(shape=(1, 2), dtype="float32")})
+NARROW = manifest({"x": TensorSpec(shape=(1, 2), dtype="int32")})
+
+
+@pytest.mark.parametrize(
+    ("data", "model"), [([1, 2], FLOATS), (np.float64([1, 2]), FLOATS), ([[1, 2]], NARROW), (np.int32([1, 2]), NARROW)]
+)
+def test_numbers_get_the_models_type_in_a_copy(data: Any, model: Manifest) -> None:
+    (tensor,) = to_tensors(data, model)
+    assert (tensor.dtype, tensor.tolist()) == (model.input.dtype, [[1, 2]])
+    assert not np.shares_memory(tensor, data)
+
+
+def test_a_string_is_the_text_for_a_model_of_texts() -> None:
+    model = msgspec.structs.replace(NARROW, own_inputs=(TensorType(name="x", dtype="text", shape=(None, 1)),))
+    assert to_tensors("ab", model)[0].tolist() == [[[97, 98]]]
+
+
+@pytest.mark.parametrize(
+    ("data", "model", "message"),
+    [
+        (None, PHOTOS, "expected a path, .* got NoneType"),
+        (io.BytesIO(), PHOTOS, "got BytesIO"),
+        ([[1], [1, 2]], FLOATS, "cannot make an array of the list"),
+        (b"", PHOTOS, "the file of 0 bytes is not a picture"),
+        (photograph(0, 4, 3), PHOTOS, "it has 4x0 pixels"),
+        (Image.new("F", (4, 4)), PHOTOS, "the range of its values"),
+        (photograph(9, 9, 3) / 255, PHOTOS, r"got float64\[9, 9, 3\]; or give a picture as uint8"),
+        ([photograph(9, 9, 3)] * 2, PHOTOS, "several to `infer_batch`"),
+        (Image.new("RGB", (4, 4)), FLOATS, r"takes no pictures; give the arrays x float32\[1, 2\]"),
+        (b"abc", FLOATS, "takes no bytes"),
+        (np.uint8([1, 2]), FLOATS, r"got uint8\[2\]"),
+        ([1, 2**40], NARROW, r"got int64\[2\]"),
+        ([1.5, 2], NARROW, r"got float64\[2\]"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_other_data_in_memory_are_refused_with_a_reason(data: Any, model: Manifest, message: str) -> None:
+    with pytest.raises(InvalidInput, match=message):
+        to_input(data, model)

@@ -74,6 +74,9 @@ def test_boxes_have_names_and_the_coordinates_of_the_picture(tmp_path: Path, run
             assert [(one.name, one.corners) for one in answer.objects] == [("tomato", pytest.approx((10, 100, 130, 260), abs=1))]
             assert answer.notes == ()
             assert [one.corners for one in client.infer(tensor, decision=decision, deadline_s=30).objects] == [(4, 8, 12, 24)]
+        for data, bgr in ((frame, False), (np.asarray(frame), False), (np.asarray(frame)[..., ::-1], True)):
+            (found,) = client.infer(data, bgr=bgr, decision=decisions[0], deadline_s=30).objects
+            assert found.corners == pytest.approx((10, 100, 130, 260), abs=1)
         shown = run_here("infer", "frame.png", "--address", address, "--deadline", "30", cwd=tmp_path).stdout
     assert "object      tomato  (confidence 100.0%)  at 10 100 130 260" in shown
 
