@@ -84,22 +84,22 @@ class DeadlineMissed(RequestFailed, TimeoutError):
 
 
 class Overloaded(RequestFailed):
-    """A node had no room for the request.  Send fewer, or try again later."""
+    """A node had no room for the request, or its queue was too long for the deadline.  Send fewer, or try again later."""
 
 
-class _InputRefused(RequestFailed, InvalidInput):
-    pass
+class InputRefused(RequestFailed, InvalidInput):
+    """A node could not use the input, such as a damaged picture."""
 
 
-class _NodeLost(RequestFailed, PeerLost):
-    pass
+class NodeLost(RequestFailed, PeerLost):
+    """The request needed a node that was lost or is stopping."""
 
 
 _ERRORS: dict[Status, type[RequestFailed]] = {
     "deadline": DeadlineMissed,
     "overload": Overloaded,
-    "bad_input": _InputRefused,
-    "peer_lost": _NodeLost,
+    "bad_input": InputRefused,
+    "peer_lost": NodeLost,
     "internal": RequestFailed,
 }
 

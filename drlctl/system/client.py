@@ -7,17 +7,20 @@ import os
 import queue
 import random
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Self, Unpack
+
+import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.system.answers import Answer
 from drlctl.system.request_inputs import Data
-from drlctl.system.submitter import RequestOptions, Submitter
+from drlctl.system.submitter import RequestOptions, Submitter, checked, prepare
 
 BATCH_IN_FLIGHT = 4
 """Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
@@ -31,7 +34,7 @@ class Client:
     `insecure`: connect to another host without a key.
     """
 
-    def __init__(self, address: str = "", state: Path | None = None, insecure: bool = False) -> None:
+    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False) -> None:
         self._submitter = Submitter(address, state, insecure)
 
     def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
@@ -42,29 +45,48 @@ class Client:
         Raises InvalidInput for data or options that do not fit, DeadlineMissed, Overloaded, RequestFailed for other requests without
         an answer, and PeerLost if the device is not reached.
         """
-        request = self._submitter.prepare(data, options)
-        reply = self._submitter.send(request).result()
-        if _is_refused(reply) and (again := self._submitter.prepare_again(request, data, options)):
-            request, reply = again, self._submitter.send(again).result()
-        return request.read(reply)
+        return self._begin(data, checked(options))()
 
     def infer_batch(self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]) -> list[Answer]:
         """Send a request for each item of a list, or each row of an array, and return the answers in their order.
 
         `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
-        Raises the first error of `infer`, and then sends no more.
+        An item is read only when its turn comes.  Raises the first error of `infer`, and then sends no more.
         """
-        items = _items(batch, in_flight)
-        with ThreadPoolExecutor(in_flight) as threads:
-            return list(threads.map(lambda data: self.infer(data, **options), items))
+        options = checked(options)
+        answers = []
+        under_way: deque[Callable[[], Answer]] = deque()
+        for data in _items(batch, in_flight):
+            under_way.append(self._begin(data, options))
+            if len(under_way) == in_flight:
+                answers.append(under_way.popleft()())
+        return answers + [wait() for wait in under_way]
+
+    def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Answer]:
+        """Send a request.  The result waits for its answer."""
+        request = prepare(data, options, self._submitter.model(options).result(), time.perf_counter())
+        sending = self._submitter.send(request)
+
+        def wait() -> Answer:
+            reply = sending.result()
+            if _is_refused(reply) and request.is_outdated(model := self._submitter.model(options).result()):
+                again = prepare(data, options, model, request.began_at_s)
+                return again.read(self._submitter.send(again).result())
+            return request.read(reply)
+
+        return wait
 
     def repeat(self, data: Data, rate_per_s: float, count: int, **options: Unpack[RequestOptions]) -> Iterator[Outcome]:
         """Send the same input `count` times as a Poisson process, and yield the outcomes as they arrive, also those of failures.
 
         No cache answers, and the default deadline is that of the running scenario.  Raises InvalidInput and PeerLost as `infer`.
         """
-        deadline_s = options.get("deadline_s") or self._submitter.model(options.get("model", "")).deadline_s
-        request = self._submitter.prepare(data, options | {"deadline_s": deadline_s, "fresh": True}).without_outputs()
+        if not rate_per_s > 0:
+            raise InvalidInput(f"the rate of requests must be positive, got {rate_per_s}")
+        options = checked(options)
+        model = self._submitter.model(options).result()
+        options |= {"deadline_s": options.get("deadline_s") or model.deadline_s, "fresh": True}
+        request = prepare(data, options, model, 0.0).without_outputs()
         ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
         due_s = time.perf_counter()
         num_sent = num_ended = 0
@@ -93,34 +115,41 @@ class Client:
 class AsyncClient:
     """`Client` for asyncio, with the same arguments.  It reads files and resizes pictures in threads, so the event loop never waits."""
 
-    def __init__(self, address: str = "", state: Path | None = None, insecure: bool = False) -> None:
+    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False) -> None:
         self._submitter = Submitter(address, state, insecure)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
-        """As `Client.infer`.  If it is cancelled, the nodes still finish the request."""
-        request = await asyncio.to_thread(self._submitter.prepare, data, options)
-        reply = await asyncio.wrap_future(self._submitter.send(request))
-        if _is_refused(reply) and (again := await asyncio.to_thread(self._submitter.prepare_again, request, data, options)):
-            request, reply = again, await asyncio.wrap_future(self._submitter.send(again))
-        return request.read(reply)
+        """As `Client.infer`.  Do not change the data until it returns.  If it is cancelled, the nodes still finish the request."""
+        wait = await self._begin(data, checked(options))
+        return await wait()
 
     async def infer_batch(
         self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
         """As `Client.infer_batch`."""
-        items = _items(batch, in_flight)
-        room = asyncio.Semaphore(in_flight)
+        options = checked(options)
+        answers = []
+        under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
+        for data in _items(batch, in_flight):
+            under_way.append(await self._begin(data, options))
+            if len(under_way) == in_flight:
+                answers.append(await under_way.popleft()())
+        return answers + [await wait() for wait in under_way]
 
-        async def one(data: Data) -> Answer:
-            async with room:
-                return await self.infer(data, **options)
+    async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
+        """Send a request.  The result waits for its answer."""
+        model = await asyncio.wrap_future(self._submitter.model(options))
+        request = await asyncio.to_thread(prepare, data, options, model, time.perf_counter())
+        sending = self._submitter.send(request)
 
-        tasks = [asyncio.create_task(one(data)) for data in items]
-        try:
-            return await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
+        async def wait() -> Answer:
+            reply = await asyncio.wrap_future(sending)
+            if _is_refused(reply) and request.is_outdated(model := await asyncio.wrap_future(self._submitter.model(options))):
+                again = await asyncio.to_thread(prepare, data, options, model, request.began_at_s)
+                return again.read(await asyncio.wrap_future(self._submitter.send(again)))
+            return request.read(reply)
+
+        return wait
 
     async def aclose(self) -> None:
         """As `Client.close`."""
@@ -138,9 +167,13 @@ def _is_refused(reply: Reply) -> bool:
     return reply[0].status == "bad_input"
 
 
-def _items(batch: Iterable[Data], in_flight: int) -> list[Data]:
-    if isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping) or not isinstance(batch, Iterable):
-        raise InvalidInput(f"a batch is a list of inputs, got {type(batch).__name__}; `infer` takes a single one")
-    if in_flight < 1:
-        raise InvalidInput(f"`in_flight` must be at least 1, got {in_flight}")
-    return list(batch)
+def _items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
+    """The items of a batch.  Arrays are copied, because a camera may fill the same one again while a request may still need it."""
+    is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
+    if isinstance(batch, np.ndarray):
+        is_single = batch.ndim == 0 or (batch.dtype == np.uint8 and batch.ndim == 3 and batch.shape[2] in {1, 3, 4})
+    if is_single or not isinstance(batch, Iterable):
+        raise InvalidInput(f"a batch is a list of inputs, got a single {type(batch).__name__}; give that to `infer`")
+    if not isinstance(in_flight, int) or in_flight < 1:
+        raise InvalidInput(f"`in_flight` must be a whole number from 1, got {in_flight!r}")
+    return (data.copy() if isinstance(data, np.ndarray | bytearray) else data for data in batch)

@@ -26,7 +26,9 @@ def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.nd
     Raises InvalidPicture for a file that is no picture, InvalidTensor for a model whose input has more than one channel.
     """
     if spec.dtype != "uint8" or len(spec.shape) != 4 or spec.shape[:2] != (1, 1):
-        raise InvalidTensor(f"drawings need a model with the input uint8[1, 1, H, W], got {spec.dtype}{list(spec.shape)}; use --no-ink")
+        raise InvalidTensor(
+            f"drawings need a model with the input uint8[1, 1, H, W], got {spec.dtype}{list(spec.shape)}; use --no-ink, or ink=False"
+        )
     grey = ImageOps.autocontrast(convert_picture(source, "L") if isinstance(source, Image.Image) else read_picture(source, "L"))
     if _border_is_bright(np.asarray(grey)):
         grey = ImageOps.invert(grey)

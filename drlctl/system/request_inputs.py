@@ -48,16 +48,19 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     is_drawing = manifest.dataset == DRAWINGS if ink is None else ink
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
+    if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
+        raise InvalidTensor("`bgr` is for a camera's array, but a file or a PIL image knows the order of its colours")
     if isinstance(data, str | os.PathLike):
         return _from_file(Path(data), manifest, index, is_drawing)
     if isinstance(data, bytes | bytearray | memoryview):
         return _from_content(bytes(data), manifest, is_drawing)
     if isinstance(data, Image.Image):
         return _from_image(data, manifest, is_drawing)
-    given = in_order(data if isinstance(data, Mapping) else {"input": data}, manifest.input_names, "the request")
+    by_name = {str(name): tensor for name, tensor in data.items()} if isinstance(data, Mapping) else {"input": data}
+    given = in_order(by_name, manifest.input_names, "the request")
     first = _as_array(given[0])
     if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
-        if first.ndim == 1:
+        if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
             return _from_image(_to_image(first, bgr), manifest, is_drawing)
@@ -181,23 +184,27 @@ def _as_array(data: Any) -> np.ndarray:
 def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
     tensor = _as_array(data)
-    fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, is_typed=hasattr(data, "dtype"))
+    may_be_pixels = hasattr(data, "dtype") or manifest.pictures is not None
+    fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
         hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`" if manifest.pictures is not None else ""
         raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
     return to_message(fitted)
 
 
-def _with_dtype(tensor: np.ndarray, own: TensorType, is_typed: bool) -> np.ndarray:
+def _with_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
     """A copy.  Floats get the input's precision, and integers its width if they fit.
 
-    Arrays of integers do not become floats, because they may be pixels that were not normalised.  Python's own numbers do.
+    Integers become floats only if they cannot be pixels, which would have to be normalised.
     """
     wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
     is_whole = tensor.dtype.kind in "iu"
-    if wanted.kind == "f" and (tensor.dtype.kind == "f" or (is_whole and not is_typed)):
-        with np.errstate(over="ignore"):
-            return tensor.astype(wanted)
+    if wanted.kind == "f" and (tensor.dtype.kind == "f" or (is_whole and not may_be_pixels)):
+        try:
+            with np.errstate(over="raise"):
+                return tensor.astype(wanted)
+        except FloatingPointError as exc:
+            raise InvalidTensor(f"input {own.name!r} has values that are too large for {wanted}") from exc
     if wanted.kind in "iu" and is_whole and np.array_equal(narrowed := tensor.astype(wanted), tensor):
         return narrowed
     return tensor.copy()

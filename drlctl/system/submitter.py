@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 import weakref
 from concurrent.futures import Future
 from functools import partial
@@ -13,14 +12,16 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, TypedDict
 
 import msgspec
+import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.messages import MAX_FILE_BYTES, Submit
+from drlctl.runtime.messages.common import Fraction, Positive
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
-from drlctl.runtime.transport.session import CONNECT_S, Session
+from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.answers import Answer, read_answer
 from drlctl.system.inference import parse_decision, served_model
@@ -35,14 +36,14 @@ class RequestOptions(TypedDict, total=False):
     """The keywords of `infer` and `infer_batch`.  All are optional."""
 
     model: str
-    """One of the device's models; by default its first."""
-    deadline_s: float | None
-    """Time for the answer, from the call; by default 2 s, or that of the running scenario if it is longer."""
+    """One of the device's models; by default the one that was its first when the client connected."""
+    deadline_s: Positive | None
+    """Time from the call until the device has the answer; by default 2 s, or that of the running scenario if it is longer."""
     stream: str
     """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
     tenant: str
     """The tenant whose share of the nodes the request uses; by default the first."""
-    max_similarity: float
+    max_similarity: Fraction
     """Privacy limit, 0 to 1: how much of the picture may be rebuilt from what leaves the device.  With 0, nothing leaves it."""
     decision: str
     """Like 'int8 x1 d2-e5'; by default the system decides."""
@@ -63,6 +64,8 @@ class ServedModel(NamedTuple):
     emulated: bool
     deadline_s: float
     """That of the running scenario; DEADLINE_S if only the device's address is known."""
+    num_breaks: int
+    """Of the connection, when the device told this."""
 
 
 class PreparedRequest(NamedTuple):
@@ -74,6 +77,10 @@ class PreparedRequest(NamedTuple):
     began_at_s: float
     """Start of its deadline, by `perf_counter`."""
 
+    def is_outdated(self, present: ServedModel) -> bool:
+        """Whether it was prepared for another version of the model."""
+        return self.submit.version != present.manifest.version
+
     def without_outputs(self) -> PreparedRequest:
         """The request for an outcome alone."""
         return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
@@ -83,84 +90,122 @@ class PreparedRequest(NamedTuple):
         return read_answer(*reply, self.model.manifest, self.input, self.model.emulated)
 
 
-class Submitter:
-    """The way to one device.  It connects at its first use, and is thread-safe.  The arguments are those of `Client`."""
+def checked(options: RequestOptions) -> RequestOptions:
+    """The options with Python's own types.  Raises InvalidInput for an unknown name, or a wrong type or range."""
+    if unknown := options.keys() - RequestOptions.__optional_keys__:
+        raise InvalidInput(unknown_name("option", min(unknown), RequestOptions.__annotations__))
+    plain = {name: value.item() if isinstance(value, np.generic) else value for name, value in options.items()}
+    try:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=RequestOptions)
+    except (TypeError, ValueError, OverflowError) as exc:
+        raise InvalidInput(f"invalid option of a request: {exc}") from exc
 
-    def __init__(self, address: str, state: Path | None, insecure: bool) -> None:
-        self._locate = partial(_locate, address, state)
+
+def prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+    """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
+    manifest = model.manifest
+    decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
+    try:
+        submit = Submit(
+            request_id=0,
+            model=manifest.model,
+            version=manifest.version,
+            deadline_s=options.get("deadline_s") or max(DEADLINE_S, model.deadline_s),
+            decision=decision,
+            tenant=options.get("tenant", ""),
+            stream=options.get("stream", ""),
+            fresh=options.get("fresh", False),
+            max_similarity=options.get("max_similarity", 1.0),
+            with_output=True,
+        )
+    except ValueError as exc:
+        raise InvalidInput(f"invalid option of a request: {exc}") from exc
+    sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
+    return PreparedRequest(model, submit, sent, began_at_s)
+
+
+class Submitter:
+    """A client's connection, and what it knows about the device's models.  The arguments are those of `Client`.
+
+    Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
+    """
+
+    def __init__(self, address: str, state: str | Path | None, insecure: bool) -> None:
+        self._locate = partial(_locate, address, Path(state) if state else None)
         self._insecure = insecure
-        self._lock = threading.Lock()
-        """Held while the device is asked for a model."""
         self._models: dict[str, ServedModel] = {}
-        self._first_model = ""
+        """By the name that callers give."""
+        self._asking: dict[str, Future[ServedModel]] = {}
         self._connection: Multiplexer | None = None
+        self._connecting = threading.Lock()
         self._pid = 0
         self._is_closed = False
 
-    def model(self, name: str, outdated: ServedModel | None = None) -> ServedModel:
-        """A model of the device; its first one for an empty name.  Asks the device if the model is not known, or is `outdated`.
+    def model(self, options: RequestOptions) -> Future[ServedModel]:
+        """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
 
-        Raises PeerLost, UnknownModel, and InvalidInput for a node that is no device.
+        The future's errors are PeerLost, UnknownModel, NotAllowed, InvalidConfig for an address that cannot be used, and InvalidInput
+        for a node that is no device.  Raises InvalidInput in a process that has inherited the connection.
         """
-        known = self._models.get(name or self._first_model)
-        if known is not None and known is not outdated:
-            return known
-        if not self._lock.acquire(timeout=CONNECT_S):
-            raise PeerLost(f"the device did not describe its models within {CONNECT_S:g} s; is it running?")
-        try:
-            known = self._models.get(name or self._first_model)
-            return self._fetch(name) if known is None or known is outdated else known
-        finally:
-            self._lock.release()
-
-    def _fetch(self, name: str) -> ServedModel:
-        if self._is_closed:
-            raise PeerLost("the client is closed")
-        address, deadline_s = self._locate()
-        with Context(insecure=self._insecure) as context, Session(context, address) as session, TemporaryDirectory() as folder:
-            status = session.status()
-            first = served_model(status, address)
-            self._first_model = self._first_model or first
-            name = name or self._first_model
-            if name not in status.models:
-                raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
-            manifest, _ = fetch_manifest(session, name, ArtifactStore(Path(folder), MAX_FILE_BYTES))
-        if self._connection is None:
-            locate = self._locate  # the thread must not keep this object alive
-            self._connection = Multiplexer(lambda: locate()[0], self._insecure)
-            self._pid = os.getpid()
-            weakref.finalize(self, _close, self._connection, self._pid)
-        self._models[name] = ServedModel(manifest, status.emulated, deadline_s)
-        return self._models[name]
-
-    def prepare(self, data: Data, options: RequestOptions) -> PreparedRequest:
-        """The request for these data.  Raises InvalidInput for data or options that do not fit, and as `model`."""
-        if unknown := options.keys() - RequestOptions.__optional_keys__:
-            raise InvalidInput(unknown_name("option", min(unknown), RequestOptions.__annotations__))
-        model = self.model(options.get("model", ""))
-        began_at_s = time.perf_counter()
-        sent = to_input(data, model.manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
-        return PreparedRequest(model, _submit(model, options), sent, began_at_s)
-
-    def prepare_again(self, refused: PreparedRequest, data: Data, options: RequestOptions) -> PreparedRequest | None:
-        """The same request for the model's new version; None if the device still has the version that was refused."""
-        if self.model(refused.submit.model, outdated=refused.model).manifest.version == refused.submit.version:
-            return None
-        return self.prepare(data, options)._replace(began_at_s=refused.began_at_s)
+        if self._pid not in (0, os.getpid()):
+            raise InvalidInput("this client was connected before the process forked; make a client in each process")
+        name = options.get("model", "")
+        future: Future[ServedModel] = Future()
+        future.set_running_or_notify_cancel()
+        if (known := self._models.get(name)) is not None and not self._may_have_changed(known):
+            future.set_result(known)
+            return future
+        asking = self._asking.setdefault(name, future)
+        if asking is future:
+            threading.Thread(target=self._learn, args=(name,), name="drlctl models", daemon=True).start()
+        return asking
 
     def send(self, request: PreparedRequest) -> Future[Reply]:
-        """Send a request without waiting.  Raises InvalidInput in a process that has inherited the connection."""
-        assert self._connection is not None, "it was made with the request's model"
-        if os.getpid() != self._pid:
-            raise InvalidInput("this client was connected before the process forked; make a client in each process")
+        """Send a request, as `Multiplexer.send`."""
+        assert self._connection is not None, "it was made before the request's model was known"
         return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
 
     def close(self) -> None:
         """Close the connection.  Safe to call twice."""
-        with self._lock:
-            self._is_closed = True
+        self._is_closed = True
         if self._connection is not None:
             _close(self._connection, self._pid)
+
+    def _may_have_changed(self, model: ServedModel) -> bool:
+        assert self._connection is not None, "it was made before the model was known"
+        return self._connection.is_connected and self._connection.num_breaks != model.num_breaks
+
+    def _learn(self, name: str) -> None:
+        try:
+            known = self._models.get(name)
+            self._models[name] = self._ask(known.manifest.model if known is not None else name)
+        except Exception as exc:  # noqa: BLE001  # the callers get it
+            self._asking.pop(name).set_exception(exc)
+        else:
+            self._asking.pop(name).set_result(self._models[name])
+
+    def _ask(self, name: str) -> ServedModel:
+        num_breaks = self._connect().num_breaks
+        address, deadline_s = self._locate()
+        with Context(insecure=self._insecure) as context, Session(context, address) as session, TemporaryDirectory() as folder:
+            status = session.status()
+            first = served_model(status, address)
+            if name and name not in status.models:
+                raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
+            manifest, _ = fetch_manifest(session, name or first, ArtifactStore(Path(folder), MAX_FILE_BYTES))
+        return ServedModel(manifest, status.emulated, deadline_s, num_breaks)
+
+    def _connect(self) -> Multiplexer:
+        with self._connecting:
+            if self._connection is None:
+                locate = self._locate  # the connection's thread must not keep this object alive
+                self._pid = os.getpid()
+                self._connection = Multiplexer(lambda: locate()[0], self._insecure)
+                weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
+        if self._is_closed:
+            self._connection.close()
+            raise PeerLost("the client is closed")
+        return self._connection
 
 
 def _locate(address: str, state: Path | None) -> tuple[str, float]:
@@ -174,25 +219,3 @@ def _locate(address: str, state: Path | None) -> tuple[str, float]:
 def _close(connection: Multiplexer, pid: int) -> None:
     if os.getpid() == pid:  # a forked process has the sockets, but not the thread
         connection.close()
-
-
-def _submit(model: ServedModel, options: RequestOptions) -> Submit:
-    """The message of a request.  Raises InvalidInput."""
-    deadline_s = options.get("deadline_s")
-    decision = parse_decision(text, model.manifest) if (text := options.get("decision")) else None
-    try:
-        fields = {
-            "request_id": 0,
-            "model": model.manifest.model,
-            "version": model.manifest.version,
-            "with_output": True,
-            "deadline_s": max(DEADLINE_S, model.deadline_s) if deadline_s is None else float(deadline_s),
-            "max_similarity": float(options.get("max_similarity", 1.0)),
-            "stream": options.get("stream", ""),
-            "tenant": options.get("tenant", ""),
-            "fresh": bool(options.get("fresh")),
-        }
-        submit = msgspec.json.decode(msgspec.json.encode(fields), type=Submit)  # checks it as the device will
-    except (TypeError, ValueError) as exc:
-        raise InvalidInput(f"invalid option of a request: {exc}") from exc
-    return msgspec.structs.replace(submit, decision=decision)

@@ -13,8 +13,18 @@ import numpy.typing as npt
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.segments import Segment, files_of
 from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.errors import PeerLost, UnknownModel, WrongContent
-from drlctl.runtime.messages import CHUNK_BYTES, MAX_NAME_CHARS, Chunk, ChunkQuery, ManifestFound, ManifestQuery, NotHere, NotHereReason
+from drlctl.runtime.errors import NotAllowed, PeerLost, UnknownModel, WrongContent
+from drlctl.runtime.messages import (
+    CHUNK_BYTES,
+    MAX_NAME_CHARS,
+    Chunk,
+    ChunkQuery,
+    ManifestFound,
+    ManifestQuery,
+    NotHere,
+    NotHereReason,
+    Refused,
+)
 from drlctl.runtime.transport.retry import RetransmissionTimer
 from drlctl.runtime.transport.session import Session
 
@@ -32,7 +42,8 @@ Array = npt.NDArray[Any]
 def fetch_manifest(session: Session, model: str, store: ArtifactStore) -> tuple[Manifest, StoredFile]:
     """Fetch the manifest of a model from the node above into the store. Returns the manifest and its file.
 
-    Raises UnknownModel if no node above has the model, PeerLost without an answer, and the errors of `fetch_file`.
+    Raises UnknownModel if no node above has the model, PeerLost without an answer, NotAllowed if the key lacks the role,
+    and the errors of `fetch_file`.
     """
     found, _ = _ask(session, ManifestQuery(model=model), ManifestFound, model, RetransmissionTimer(AGAIN_S))
     file = StoredFile(path=MANIFEST_NAME, sha256=found.sha256, num_bytes=found.num_bytes)
@@ -96,6 +107,8 @@ def _ask(
         if isinstance(answer, kind) and _is_about(answer, name, offset):
             timer.answered(time.perf_counter())
             return answer, tensors
+        if isinstance(answer, Refused):
+            raise NotAllowed(f"{session.address}: {answer.message}")
         if isinstance(answer, NotHere) and answer.name == name:
             trouble = answer.message
             refused = True

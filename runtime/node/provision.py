@@ -111,7 +111,7 @@ class _Fetcher(NamedTuple):
             )
             with Session(context, address) as session:
                 return {model: self._fetch(session, model) for model in self.models}
-        except PeerLost as exc:
+        except (PeerLost, NotAllowed) as exc:
             if not has_all:
                 raise
             log.warning("starting with the models that were fetched before: %s", exc)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import queue
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, PeerLost
 from drlctl.runtime.messages import Outcome, Refused, Submit
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.session import LATE_S, RETRY_S, session_ids
+from drlctl.runtime.transport.session import LATE_S, RETRY_S, no_connection, session_ids
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, Waker
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 MAX_SENDS = 2
 """A request is sent again if the connection breaks, but only once, because the request may be what ends the device."""
 FIND_EVERY_S = 0.25
-"""Time between two looks for a new address of the device, while requests wait for a connection."""
+"""Time between two looks for a new address of the device, while there is no connection."""
 
 Reply = tuple[Outcome, list[np.ndarray]]
 """The outcome of a request, and the model's outputs."""
@@ -38,6 +39,7 @@ class _OpenRequest:
     began_at_s: float
     reply: Future[Reply]
     num_sends: int = 0
+    sent_at_s: float = 0.0
 
     @property
     def expires_at_s(self) -> float:
@@ -45,24 +47,26 @@ class _OpenRequest:
 
 
 class Multiplexer:
-    """A thread that owns the socket, sends requests, and completes their futures.  All methods are thread-safe.
+    """A thread that owns the socket, sends requests, and completes their futures.  Any thread or signal handler may call it.
 
     `find_address` gives the device's address, or raises a DrlctlError.  It is asked again while there is no connection.
     `insecure` as in Context.  Raises InvalidConfig for an address that cannot be used.
     """
 
     def __init__(self, find_address: Callable[[], str], insecure: bool) -> None:
+        self.is_connected = False
+        self.num_breaks = 0
+        """Connections that have ended.  After each, the device may be another process."""
         self._find_address = find_address
         self._find_at_s = 0.0
         self._ids = session_ids()
-        self._lock = threading.RLock()
-        self._is_closed = False
+        self._is_closing = self._has_ended = False
+        self._inbox: queue.SimpleQueue[_OpenRequest] = queue.SimpleQueue()
         self._unsent: deque[_OpenRequest] = deque()
-        """Other threads only append to it."""
         self._sent: dict[int, _OpenRequest] = {}
-        with ExitStack() as stack:
+        with contextlib.ExitStack() as stack:
             self._context = stack.enter_context(Context(insecure=insecure))
-            self._waker = stack.enter_context(closing(Waker()))
+            self._waker = stack.enter_context(contextlib.closing(Waker()))
             self._use(self._context.dealer(find_address(), is_watched=True))
             stack.callback(lambda: self._dealer.close())  # noqa: PLW0108  # it may be another one by then
             self._resources = stack.pop_all()
@@ -77,47 +81,54 @@ class Multiplexer:
         """
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
-        with self._lock:
-            if self._is_closed:
-                raise PeerLost("the client is closed")
-            self._unsent.append(_OpenRequest(replace(submit, request_id=next(self._ids)), tensors, began_at_s, reply))
-            self._waker.wake()
+        self._inbox.put(_OpenRequest(replace(submit, request_id=next(self._ids)), tensors, began_at_s, reply))
+        self._waker.wake()
+        if self._has_ended:
+            _abandon(self._take_new())
         return reply
 
     def close(self) -> None:
         """Close the connection.  Requests that are under way end with PeerLost.  Safe to call twice."""
-        with self._lock:
-            self._is_closed = True
-            self._waker.wake()
+        self._is_closing = True
+        self._waker.wake()
         if threading.current_thread() is not self._thread:  # the garbage collector may call it there
-            self._thread.join()
+            self._thread.join(LATE_S)
+
+    def _take_new(self) -> list[_OpenRequest]:
+        requests = []
+        with contextlib.suppress(queue.Empty):
+            while True:
+                requests.append(self._inbox.get_nowait())
+        return requests
 
     # ------------------------------------------------------------ the thread
 
     def _run(self) -> None:
         with self._resources:
             try:
-                while not self._is_closed:
-                    self._step(self._poller.wait(RETRY_S if self._unsent or self._sent else None))
+                while not self._is_closing:
+                    idle_s = None if self.is_connected else FIND_EVERY_S
+                    self._step(self._poller.wait(RETRY_S if self._unsent or self._sent else idle_s))
             finally:
-                with self._lock:
-                    self._is_closed = True
-                for request in (*self._sent.values(), *self._unsent):
-                    request.reply.set_exception(PeerLost("the client was closed before the answer came"))
+                self._has_ended = True
+                _abandon([*self._sent.values(), *self._unsent, *self._take_new()])
 
     def _step(self, readable: list[Endpoint]) -> None:
         if self._waker in readable:
             self._waker.clear()
+            self._unsent.extend(self._take_new())
+        while self._dealer.monitor in readable and self._dealer.monitor.wait(0.0):
+            change = self._dealer.next_change()
+            if change == "opened":
+                self.is_connected = True
+            elif change == "closed":
+                self._on_break()
         self._receive()
-        if self._dealer.monitor in readable and self._dealer.next_change() == "closed":
-            self._send_again()
         now_s = time.perf_counter()
-        if not self._send_all(now_s):
-            self._give_up_unsent(now_s)
+        if not self.is_connected:
             self._follow_address(now_s)
-        for request_id in [request_id for request_id, request in self._sent.items() if now_s > request.expires_at_s + LATE_S]:
-            request = self._sent.pop(request_id)
-            request.reply.set_exception(PeerLost(f"{self._dealer.address} did not answer within {request.submit.deadline_s + LATE_S:g} s"))
+        self._send_all(now_s)
+        self._give_up(now_s)
 
     def _receive(self) -> None:
         while (frames := self._dealer.recv()) is not None:
@@ -133,9 +144,8 @@ class Multiplexer:
             else:
                 request.reply.set_result((message, tensors))
 
-    def _send_all(self, now_s: float) -> bool:
-        """False if some requests have to wait for a connection."""
-        while self._unsent:
+    def _send_all(self, now_s: float) -> None:
+        while self._unsent and self.is_connected:
             request = self._unsent[0]
             try:
                 frames = to_frames(replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)), request.tensors)
@@ -143,12 +153,15 @@ class Multiplexer:
                 self._unsent.popleft().reply.set_exception(exc)
                 continue
             if not self._dealer.send(frames):
-                return False
+                return
             request.num_sends += 1
+            request.sent_at_s = now_s
             self._sent[request.submit.request_id] = self._unsent.popleft()
-        return True
 
-    def _send_again(self) -> None:
+    def _on_break(self) -> None:
+        if self.is_connected:
+            self.is_connected = False
+            self.num_breaks += 1
         while self._sent:
             _, request = self._sent.popitem()
             if request.num_sends < MAX_SENDS:
@@ -156,13 +169,16 @@ class Multiplexer:
             else:
                 request.reply.set_exception(PeerLost(f"the connection to {self._dealer.address} broke twice during the request"))
 
-    def _give_up_unsent(self, now_s: float) -> None:
-        with self._lock:
-            expired = [request for request in self._unsent if now_s > request.expires_at_s]
-            self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
-        for request in expired:
-            text = f"no connection to {self._dealer.address} within the deadline of {request.submit.deadline_s:g} s; is the device running?"
-            request.reply.set_exception(PeerLost(text))
+    def _give_up(self, now_s: float) -> None:
+        """End the requests that could not be sent before their deadlines, and those that the device has not ended."""
+        address = self._dealer.address
+        for request in self._unsent:
+            if now_s > request.expires_at_s:
+                request.reply.set_exception(no_connection(address, request.submit.deadline_s))
+        self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
+        for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
+            del self._sent[request.submit.request_id]
+            request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.deadline_s + LATE_S:g} s"))
 
     def _follow_address(self, now_s: float) -> None:
         if now_s < self._find_at_s:
@@ -173,14 +189,18 @@ class Multiplexer:
             if address == self._dealer.address:
                 return
             dealer = self._context.dealer(address, is_watched=True)
-        except DrlctlError as exc:
+        except (DrlctlError, OSError) as exc:
             log.debug("no new address of the device: %s", exc)
             return
         self._dealer.close()
         self._use(dealer)
-        self._send_again()
 
     def _use(self, dealer: Dealer) -> None:
         assert dealer.monitor is not None, "it is watched"
         self._dealer = dealer
         self._poller = Poller([self._waker, dealer, dealer.monitor])
+
+
+def _abandon(requests: list[_OpenRequest]) -> None:
+    for request in requests:
+        request.reply.set_exception(PeerLost("the client is closed"))

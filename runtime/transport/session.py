@@ -50,6 +50,13 @@ def session_ids() -> itertools.count[int]:
     return itertools.count(1 << SESSION_ID_BITS | secrets.randbits(SESSION_ID_BITS - 1 - REQUEST_ID_BITS) << REQUEST_ID_BITS)
 
 
+def no_connection(address: str, waited_s: float) -> PeerLost:
+    """The error for a node that was not reached.  A node that does not allow a key gives no reason, so the message names that one too."""
+    has_key = bool(split_address(address)[1])
+    hint = ", and is the key of `drlctl keys show` allowed there?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
+    return PeerLost(f"no connection to {address} within {waited_s:g} s; is the node running{hint}")
+
+
 class Session:
     """A client's connection to one node. Not thread-safe."""
 
@@ -76,9 +83,7 @@ class Session:
         until_s = time.perf_counter() + timeout_s
         while not self.dealer.send(frames):
             if time.perf_counter() > until_s:
-                has_key = bool(split_address(self.address)[1])
-                hint = ", and is the key of `drlctl keys show` allowed there?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
-                raise PeerLost(f"no connection to {self.address} within {timeout_s:g} s; is the node running{hint}")
+                raise no_connection(self.address, timeout_s)
             self._poller.wait(RETRY_S)
 
     def receive(self, timeout_s: float) -> tuple[Message, list[np.ndarray]] | None:

@@ -164,7 +164,7 @@ def test_drawings_and_sounds_in_memory_are_read_as_their_files(tmp_path: Path) -
     np.testing.assert_array_equal(to_tensors(sound.read_bytes(), sounds), to_tensors(sound, sounds))
     digits = manifest(GREY, "digits")
     with Image.open(drawing) as image:
-        for data in (drawing.read_bytes(), np.fromfile(drawing, np.uint8), image, np.asarray(image.convert("RGBA"))):
+        for data in (drawing.read_bytes(), np.fromfile(drawing, np.uint8)[:, None], image, np.asarray(image.convert("RGBA"))):
             np.testing.assert_array_equal(to_tensors(data, digits), to_tensors(drawing, digits))
 
 
@@ -201,6 +201,7 @@ def test_a_string_is_the_text_for_a_model_of_texts() -> None:
         (b"abc", FLOATS, "takes no bytes"),
         (np.uint8([1, 2]), FLOATS, r"got uint8\[2\]"),
         ([1, 2**40], NARROW, r"got int64\[2\]"),
+        ([1e300, 2], FLOATS, "too large for float32"),
         ([1.5, 2], NARROW, r"got float64\[2\]"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import os
 import pickle
 import signal
@@ -64,6 +65,20 @@ def test_each_task_gets_its_own_answer_and_one_can_be_cancelled(device: str) -> 
     assert [answer.answer for answer in asyncio.run(ask())] == 2 * NAMES
 
 
+def test_a_batch_may_fill_one_array_again_and_ends_at_its_first_error(device: str) -> None:
+    def frames() -> Iterator[np.ndarray]:
+        frame = np.empty(3, np.float32)
+        for row in INPUTS:
+            frame[:] = row
+            yield frame
+
+    endless = itertools.chain([INPUTS[0], [1.0]], itertools.repeat(INPUTS[0]))
+    with drlctl.Client(device) as client:
+        assert [answer.answer for answer in client.infer_batch(frames(), deadline_s=np.float32(LIMIT_S))] == NAMES
+        with pytest.raises(drlctl.InvalidInput, match="must be float32"):
+            client.infer_batch(endless, deadline_s=LIMIT_S)
+
+
 def test_model_stream_tenant_and_privacy_limit_reach_the_device(digits_model: Path) -> None:
     tenants = (TenantConfig(name="shop"), TenantConfig(name="guest", rate_requests_per_s=1e-3, burst_requests=1))
     topology = Topology(device=TierConfig(filter=FilterConfig(threshold=1.0, max_age_s=LIMIT_S), tenancy=TenancyConfig(tenants=tenants)))
@@ -88,6 +103,10 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"deadline_s": float("nan")}, "deadline_s"),
     ({"max_similarity": 2}, "max_similarity"),
     ({"stream": 3}, "stream"),
+    ({"stream": "a" * 200}, "stream"),
+    ({"model": ["net"]}, "model"),
+    ({"index": 1.0}, "index"),
+    ({"deadline_s": 10**400}, "invalid option"),
     ({"bgr": True}, "`bgr` is for a camera's array"),
 ]
 
@@ -97,8 +116,9 @@ def test_failures_have_types_and_leave_the_client_usable(device: str) -> None:
         for options, message in WRONG:
             with pytest.raises(drlctl.InvalidInput, match=message):
                 client.infer(INPUTS[0], **options)
-        with pytest.raises(drlctl.InvalidInput, match="a batch is a list"):
-            client.infer_batch("photo.jpg")
+        for single in ("photo.jpg", np.zeros((48, 64, 3), np.uint8), np.array(1.0)):
+            with pytest.raises(drlctl.InvalidInput, match="a batch is a list"):
+                client.infer_batch(single)
         with pytest.raises(drlctl.PeerLost) as lost:
             client.infer(INPUTS[0], decision="fp32 x0 d0-e0", deadline_s=LIMIT_S)
         assert client.infer(INPUTS[0], deadline_s=LIMIT_S).answer == "red"
@@ -120,7 +140,7 @@ def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) 
     """It was made before the system ran, and its request waits while no device runs."""
     state = tmp_path / "running.json"
     old, new = add(), add((1, 2, 0))
-    with drlctl.Client(state=state) as client, ThreadPoolExecutor(1) as thread:
+    with drlctl.Client(state=str(state)) as client, ThreadPoolExecutor(1) as thread:
         with pytest.raises(drlctl.PeerLost, match="no system is running"):
             client.infer(INPUTS[0])
         with serving(node("device", old)) as device:
@@ -160,4 +180,4 @@ def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> 
 def test_a_forgotten_client_ends_its_thread(device: str) -> None:
     assert drlctl.Client(device).infer(INPUTS[0], deadline_s=LIMIT_S).answer == "red"
     gc.collect()
-    assert "drlctl client" not in [thread.name for thread in threading.enumerate()]
+    until(lambda: "drlctl client" not in [thread.name for thread in threading.enumerate()])
