@@ -33,6 +33,7 @@ from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import CHUNK_BYTES, ChunkQuery, Decided, Decision, Observation, Outcome, StartEpisode, Submit
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.link_rates import GRID_S
@@ -65,6 +66,7 @@ while True:
     session.dealer.recv()"""
 IDLE_S, COUNTED_S = 30, 120
 MODEM_BUFFER_BYTES = 500_000
+MAX_ATTEMPTS = 3
 
 
 class Experiments:
@@ -201,18 +203,26 @@ class Experiments:
         self._site.start_controller(self._bundle)
 
     def waiting(self) -> None:
-        """How much later a request leaves the device if the policy decides it and not the client, over the policy's own time."""
-        self._requests(6)
-        decided, given = (
-            [one.breakdown for one in self._requests(15, decision=decision) if one.decision and not one.decision.cuts[0]]
-            for decision in (None, self._to_edge)
-        )
-        own_s = np.median([parts.decision_s for parts in decided])
-        with_s, without_s = (
-            np.median([parts.preprocess_s + parts.decision_s + parts.serialise_s[0] for parts in each]) for each in (decided, given)
-        )
-        print(f"a request leaves after {with_s * 1e3:.2f} ms, and with the client's decision after {without_s * 1e3:.2f} ms")
-        print(f"the policy takes {own_s * 1e3:.2f} ms, and the wait is {(with_s - without_s) / own_s:.2f} times that")
+        """How much longer the client waits if the policy decides and not the client, over the policy's own time.
+
+        The two alternate, with one photograph and the same decision.  Times of computing and queueing are left out, because they vary more.
+        """
+        self._network.set_link(100, 0.002)
+        ((usual, _),) = Counter(one.decision for one in self._requests(6)).most_common(1)
+        rest_s: dict[str, list[float]] = {"policy": [], "client": []}
+        own_s = []
+        with self._site.client() as session:
+            for given in [None, usual] * 150:
+                began_s = time.perf_counter()
+                outcome = session.infer(self._manifest.model, self._photos[0], 0.75, given)
+                parts = outcome.breakdown
+                if outcome.decision == usual and outcome.decided_by in rest_s:
+                    rest_s[outcome.decided_by].append(time.perf_counter() - began_s - sum(parts.compute_s + parts.queue_s + parts.codec_s))
+                    own_s += [parts.decision_s] if given is None else []
+                time.sleep(0.1)
+        wait_ms = (np.median(rest_s["policy"]) - np.median(rest_s["client"])) * 1e3
+        own_ms = np.median(own_s) * 1e3
+        print(f"{len(own_s)} decisions: the wait is {wait_ms:.2f} ms, {wait_ms / own_ms:.2f} times the policy's own {own_ms:.2f} ms")
 
     def rough(self) -> None:
         """Loss, another upload, and the uplinks of three drives."""
@@ -228,7 +238,10 @@ class Experiments:
                     self._play(f"drive {number}", drives.DRIVE_S, per_s=2)
 
     def drives(self) -> None:
-        """The cost of five policies on three drives, with the scenario's bursts: live, and simulated with the same requests."""
+        """The cost of five policies on three drives, with the scenario's bursts: live, and simulated with the same requests.
+
+        A drive during which the hypervisor took the processors away is played again.
+        """
         if self._trace is None:
             print("needs --trace")
             return
@@ -244,11 +257,17 @@ class Experiments:
             for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
                 pictures = [(at_s, examples.sent(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)]
-                with self._driving(drives.rates_of(drive, seed)):
-                    outcomes = self._send(pictures, None, 0.75, contender.decision)
-                live = comparison.live_cost(outcomes)
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
-                print(f"  drive {seed}: live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%}); {_ended(outcomes)}")
+                for _ in range(MAX_ATTEMPTS):
+                    meter = StealMeter()
+                    with self._driving(drives.rates_of(drive, seed)):
+                        outcomes = self._send(pictures, None, 0.75, contender.decision)
+                    live = comparison.live_cost(outcomes)
+                    steal = meter.fraction()
+                    costs = f"live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%})"
+                    print(f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}")
+                    if not is_disturbed(steal):
+                        break
         self._use(self._bundle, load_bundle(self._bundle).manifest.digest)
 
     def _use(self, bundle: Path, digest: str) -> None:

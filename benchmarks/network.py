@@ -174,7 +174,7 @@ class Site:
         self._start(tier, tier, "node", "--tier", tier, "--scenario", "my.toml", "--emulate", *model, *upstream, *options)
 
     def start_controller(self, bundle: Path, *options: object) -> None:
-        self._start("controller", "edge", "serve", bundle, *options)
+        self._start("controller", "edge", "serve", bundle, "--older", *options)
 
     def _start(self, name: str, host: str, *arguments: object) -> None:
         self.kill(name)
