@@ -23,7 +23,7 @@ from pathlib import Path
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
-from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, Submit
+from drlctl.runtime.messages import Decided, Decision, DeviceReport, Observation, Outcome, Rollout, Submit
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session
@@ -120,8 +120,10 @@ class Load:
                 )
             poller.wait(max(0.001, due_s - time.monotonic()))
             while (asked := self._controller.recv()) is not None:
-                if isinstance(observation := from_frames(asked[1])[0], Observation):
-                    self._controller.send(asked[0], to_frames(Decided(request_id=observation.request_id, decision=ON_EDGE)))
+                if isinstance(message := from_frames(asked[1])[0], Observation):
+                    self._controller.send(asked[0], to_frames(Decided(request_id=message.request_id, decision=ON_EDGE)))
+                elif isinstance(message, DeviceReport):  # as a controller without a bundle answers
+                    self._controller.send(asked[0], to_frames(Rollout(present=None)))
             while (answer := self._client.receive(0.0)) is not None and isinstance(answer[0], Outcome):
                 outcomes.append(answer[0])
         good = [one for one in outcomes if one.status == "ok"]
