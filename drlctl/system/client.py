@@ -63,7 +63,7 @@ class Client:
         return answers + [wait() for wait in under_way]
 
     def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Answer]:
-        """Send a request.  The result waits for its answer."""
+        """Send a request, and return a function that waits for its answer."""
         request = prepare(data, options, self._submitter.model(options).result(), time.perf_counter())
         sending = self._submitter.send(request)
 
@@ -137,7 +137,7 @@ class AsyncClient:
         return answers + [await wait() for wait in under_way]
 
     async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
-        """Send a request.  The result waits for its answer."""
+        """Send a request, and return a function that waits for its answer."""
         model = await asyncio.wrap_future(self._submitter.model(options))
         request = await asyncio.to_thread(prepare, data, options, model, time.perf_counter())
         sending = self._submitter.send(request)
@@ -168,7 +168,7 @@ def _is_refused(reply: Reply) -> bool:
 
 
 def _items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
-    """The items of a batch.  Arrays are copied, because a camera may fill the same one again while a request may still need it."""
+    """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
     is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
     if isinstance(batch, np.ndarray):
         is_single = batch.ndim == 0 or (batch.dtype == np.uint8 and batch.ndim == 3 and batch.shape[2] in {1, 3, 4})

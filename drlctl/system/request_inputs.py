@@ -1,4 +1,4 @@
-"""Conversion of a client's data to the tensors of a request: files of pictures, sounds and arrays, pictures in memory, and arrays."""
+"""Conversion of a client's files, pictures and arrays to the tensors of a request."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
 
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
-    """A picture in memory is resized here, as nodes would resize its file.  It is sent as pixels, uint8 [1, C, H, W]."""
+    """A picture in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
     _check_takes_pictures(manifest, "pictures")
     if is_drawing:
         return RequestInput([load_drawing(image, manifest.input)])
@@ -195,7 +195,7 @@ def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
 def _with_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
     """A copy.  Floats get the input's precision, and integers its width if they fit.
 
-    Integers become floats only if they cannot be pixels, which would have to be normalised.
+    Integers that `may_be_pixels` do not become floats, because the model would get them without its normalisation.
     """
     wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
     is_whole = tensor.dtype.kind in "iu"

@@ -1,4 +1,4 @@
-"""What both clients share: they find the device, learn its models, and turn data and options into a request."""
+"""Submission of a client's requests: their options, their preparation for a model, and the connection to the device."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ class RequestOptions(TypedDict, total=False):
 
 
 class ServedModel(NamedTuple):
-    """What a client knows about one of the device's models."""
+    """A model of the device, with the settings that a client needs for its requests."""
 
     manifest: Manifest
     emulated: bool
     deadline_s: float
     """That of the running scenario; DEADLINE_S if only the device's address is known."""
     num_breaks: int
-    """Of the connection, when the device told this."""
+    """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
 
 
 class PreparedRequest(NamedTuple):
@@ -82,7 +82,7 @@ class PreparedRequest(NamedTuple):
         return self.submit.version != present.manifest.version
 
     def without_outputs(self) -> PreparedRequest:
-        """The request for an outcome alone."""
+        """The same request, but the device does not send the model's outputs back."""
         return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
 
     def read(self, reply: Reply) -> Answer:
@@ -125,7 +125,7 @@ def prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s:
 
 
 class Submitter:
-    """A client's connection, and what it knows about the device's models.  The arguments are those of `Client`.
+    """A client's connection, and a cache of the device's model descriptions.  The arguments are those of `Client`.
 
     Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
     """

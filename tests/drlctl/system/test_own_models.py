@@ -20,7 +20,6 @@ from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manife
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.files import cache_dir, models_dir, write_json
-from drlctl.runtime.messages import Submit
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
@@ -105,8 +104,12 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
             assert (answer.answer, answer.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
         assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
         report = session.status()
-        session.send(Submit(request_id=1, model="net", deadline_s=30.0, version=before.version), INPUTS[:1])
-        assert session.answer(1, 30.0).status == "bad_input"
+        models = client._submitter._models
+        models[""] = models[""]._replace(manifest=before)  # as if the client had not noticed a restart of the device
+        with pytest.raises(RequestFailed) as refused:
+            client.infer(INPUTS[:1], deadline_s=30.0)
+        assert refused.value.answer.outcome.status == "bad_input"
+        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["bad_input"]
     difference = f"has version {before.version} of net, expected {after.version}; copy"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
     with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):
