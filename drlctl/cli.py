@@ -17,6 +17,7 @@ from drlctl.commands import (
     doctor,
     evaluate,
     fit,
+    frigate,
     infer,
     keys,
     models,
@@ -38,7 +39,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, adapt, fit),
-    "Deploy": (up, node, serve, infer, status, move, keys),
+    "Deploy": (up, node, serve, infer, frigate, status, move, keys),
     "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }

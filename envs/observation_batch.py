@@ -89,11 +89,12 @@ class RawState:
     `difficulty` is float64 [predicted exits, N], or None without difficulty prediction.
     `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
     `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
+    `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
     """
 
-    __slots__ = ("difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity")
+    __slots__ = ("difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -136,6 +137,7 @@ class RawState:
         loaded: Sequence[Loaded] | None = None,
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
+        tensor_bytes: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -144,6 +146,7 @@ class RawState:
         self.loaded = loaded
         self.file_bytes = file_bytes
         self.max_similarity = max_similarity
+        self.tensor_bytes = tensor_bytes
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -160,7 +163,8 @@ class RawState:
         matrix = np.array(_values(observation), dtype=np.float64).reshape(-1, 1)
         file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
-        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit)
+        tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
+        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -179,7 +183,8 @@ class RawState:
             raise InvalidInput(f"all observations or none must have a training job, got {len(jobs)} of {len(observations)}")
         matrix = np.array([_values(observation) for observation in observations], dtype=np.float64).T.copy()
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
-        file_bytes = sizes if sizes.all() else None
+        tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
+        file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
         return cls(
             matrix,
@@ -188,6 +193,7 @@ class RawState:
             loaded=list(map(_loaded, observations)),
             file_bytes=file_bytes,
             max_similarity=limits if (limits < 1).any() else None,
+            tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
         )
 
     def part(self, columns: slice) -> RawState:
@@ -201,7 +207,15 @@ class RawState:
             self.loaded[columns] if self.loaded is not None else None,
             self.file_bytes[columns] if self.file_bytes is not None else None,
             self.max_similarity[columns] if self.max_similarity is not None else None,
+            self.tensor_bytes[columns] if self.tensor_bytes is not None else None,
         )
+
+    @property
+    def input_bytes(self) -> FloatArray | None:
+        """[N]: the size of each picture, as a file or as tensors; None if it is unknown."""
+        if self.tensor_bytes is None:
+            return self.file_bytes
+        return self.tensor_bytes if self.file_bytes is None else self.file_bytes + self.tensor_bytes
 
     def __len__(self) -> int:
         return int(self.matrix.shape[1])

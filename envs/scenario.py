@@ -194,6 +194,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         for tier in TIERS:  # a profile has the costs of one request alone
             for name in UNPROFILED_TIER_KEYS:
                 del topology[tier][name]
+            topology[tier]["max_waiting"] = min(topology[tier]["max_waiting"], 256)  # no measurement reaches higher limits
+        topology["max_in_flight"] = min(topology["max_in_flight"], 32)
         for name in UNPROFILED_KEYS:
             del topology[name]
         for link in ("uplink", "wan"):

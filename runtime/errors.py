@@ -159,8 +159,8 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
     return f"unknown {kind} {name!r}; there is {listed}"
 
 
-def similar_name(name: str, known: Iterable[str]) -> str:
-    """The known name that is most like `name`; empty if none is."""
+def similar_name(name: str, known: Iterable[str], at_least: float = 0.6) -> str:
+    """The known name that is most like `name`; empty if none has a similarity, 0 to 1, of `at_least`."""
     from difflib import get_close_matches  # errors are rare
 
-    return next(iter(get_close_matches(name, list(known), n=1)), "")
+    return next(iter(get_close_matches(name, list(known), n=1, cutoff=at_least)), "")

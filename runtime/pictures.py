@@ -184,7 +184,9 @@ class Frame(NamedTuple):
         top = max(0, -placed.top)
         x1, x2 = (x * image.width / placed.width for x in (left, left + size[0]))
         y1, y2 = (y * image.height / placed.height for y in (top, top + size[1]))
-        if self.spec.interpolation == "opencv":
+        if (placed.width, placed.height) == image.size:
+            resized = image.crop((left, top, left + size[0], top + size[1]))
+        elif self.spec.interpolation == "opencv":
             resized = _resize_like_opencv(image, size, (x1, y1, x2, y2))
         elif placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
             resized = image.resize(size, Image.Resampling[self.spec.interpolation.upper()], (x1, y1, x2, y2))

@@ -20,7 +20,18 @@ from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
-UNPROFILED_TIER_KEYS = ("cache", "filter", "difficulty", "tenancy", "batching", "handover", "model_memory_bytes")
+UNPROFILED_TIER_KEYS = (
+    "cores",
+    "threads",
+    "max_input_bytes",
+    "cache",
+    "filter",
+    "difficulty",
+    "tenancy",
+    "batching",
+    "handover",
+    "model_memory_bytes",
+)
 UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge")
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
@@ -44,8 +55,14 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     providers: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """ONNX Runtime's execution providers in the order in which they are tried, such as `["cuda", "openvino:GPU"]`. The CPU is the last.
     Default: the one that measures fastest for each variant, and the CPU on emulated tiers."""
-    max_waiting: AtLeastOne = 256
+    cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    """Requests that the node computes at the same time. Default: as many as the cores that it may use, and 1 on emulated tiers."""
+    threads: AtLeastOne = 4
+    """Most threads for a request that is alone on the node, which uses them while that measures faster. With 1 it needs less memory."""
+    max_waiting: AtLeastOne = 1024
     """Computations that may wait. A further one is refused with `overload`."""
+    max_input_bytes: AtLeastOne = 256 << 20
+    """Total size of the inputs of unfinished requests. A further request is refused with `overload`."""
     cache: CacheConfig | None = None
     """Result cache: answers for inputs that come again. Default: no cache."""
     filter: FilterConfig | None = None
@@ -76,6 +93,14 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def provider_order(self) -> tuple[str, ...]:
         """The order for an Engine; empty if providers are to be measured."""
         return self.providers or ((CPU,) if self.emulated else ())
+
+    def cores_on(self, host_cores: int) -> int:
+        """The number of workers on a host with so many usable cores."""
+        return self.cores or (1 if self.emulated else host_cores)
+
+    def threads_on(self, host_cores: int) -> int:
+        """The most threads for one request there."""
+        return 1 if self.emulated else min(self.threads, self.cores_on(host_cores), host_cores)
 
     def slowdown_for(self, full_model_reference_s: float) -> float:
         """The factor in force for a model whose full fp32 form takes the host this long; never below 1."""
@@ -142,7 +167,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute."""
     hedge: bool = True
     """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts."""
-    max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 32
+    max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02
     """Time that a device waits for a controller's decision before it uses the fallback. With a bundle, it decides itself."""

@@ -59,7 +59,8 @@ class Cuts:
 
     def sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate; of a picture file, those of its own size."""
-        more = 0.0 if raw.file_bytes is None else self._per_file_byte * (raw.file_bytes - self._mean_file_bytes)
+        input_bytes = raw.input_bytes
+        more = 0.0 if input_bytes is None else self._per_file_byte * (input_bytes - self._mean_file_bytes)
         return (self._uplink_bytes + more) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import zipfile
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import msgspec
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption, StateOption
-from drlctl.console.output import ProgressLine, print_json, print_table, print_text
+from drlctl.commands.options import DeviceOption, InsecureOption, JsonOption, MaxSimilarityOption, StateOption, TenantOption
+from drlctl.console.output import ProgressLine, note, print_json, print_line, print_table, print_text
 
 if TYPE_CHECKING:
     import numpy as np
 
     from drlctl.runtime.messages import Outcome
     from drlctl.system.answers import Answer
+    from drlctl.system.client import Client
+    from drlctl.system.submitter import RequestOptions
 
+DEFAULT_COUNT = 2000
 BAR_CHARS = 40
 SHOWN_OBJECTS = 5
 SHOWN_VALUES = 6
@@ -29,18 +34,18 @@ SHOWN_FROM = 0.001
 
 def command(
     data: Annotated[
-        Path,
-        typer.Argument(metavar="FILE", help="A picture, a WAV file, or a file of numpy.savez with an array for each input."),
+        str,
+        typer.Argument(
+            metavar="INPUT",
+            help="A picture, a WAV file, a file of numpy.savez with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
+            " or a camera like /dev/video0.",
+        ),
     ],
-    address: Annotated[
-        str, typer.Option(help="Address of the device, as it prints it when it starts [default: that of the running `drlctl up`].")
-    ] = "",
+    address: DeviceOption = "",
     model: Annotated[str, typer.Option(help="One of the device's models [default: its first].")] = "",
-    tenant: Annotated[str, typer.Option(help="Tenant whose share of the nodes the request uses [default: the first].")] = "",
-    max_similarity: Annotated[
-        float,
-        typer.Option(min=0, max=1, help="How much of the picture may be rebuilt from what leaves the device; with 0, nothing leaves it."),
-    ] = 1.0,
+    tenant: TenantOption = "",
+    max_similarity: MaxSimilarityOption = 1.0,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Compute every answer: use neither the frame filter nor a cache.")] = False,
     decision: Annotated[
         str,
         typer.Option(
@@ -67,28 +72,38 @@ def command(
         float | None,
         typer.Option(min=0.001, help="Send the input so often per second, at random times, with the scenario's deadline [default: once]."),
     ] = None,
-    count: Annotated[int, typer.Option(min=1, help="With --rate: number of requests.")] = 2000,
+    count: Annotated[
+        int | None,
+        typer.Option(min=1, help="Number of requests [default: 2000 with --rate, and all frames of a video].", show_default=False),
+    ] = None,
     insecure: InsecureOption = False,
     state: StateOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Send a picture or arrays through a running system.
+    """Send a picture, arrays or a video through a running system.
 
     Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
+
+    A video gives one JSON line for each frame, and needs the extra `video`.  Of a stream or a camera, frames are dropped while the last
+    one is under way, and a lost connection is made again.
     """
+    from drlctl.runtime.video import is_video
     from drlctl.system.answers import RequestFailed
     from drlctl.system.client import Client
     from drlctl.system.submitter import RequestOptions
 
     options = RequestOptions(
-        model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink
+        model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
     )
     with Client(address, state, insecure) as client:
+        if is_video(data):
+            if rate is not None or output is not None:
+                raise typer.BadParameter("--rate and --output are for a single input, not for a video")
+            _print_frames(client, data, options, count)
         if rate is not None:
-            _summarise(client.repeat(data, rate, count, **options), count, as_json)
-            return
+            _summarise(client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options), count or DEFAULT_COUNT, as_json)
         try:
-            answer = client.infer(data, **options)
+            answer = client.infer(Path(data), **options)
         except RequestFailed as exc:
             answer = exc.answer
     if output is not None and answer.tensors:
@@ -98,6 +113,21 @@ def command(
     else:
         _show(answer)
     raise typer.Exit(0 if answer.outcome.status == "ok" else 1)
+
+
+def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None) -> NoReturn:
+    """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
+    from drlctl.fronts.video import answer_frames
+    from drlctl.runtime.host.logs import configure
+
+    configure()
+    totals = Counter[str]()
+    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options)) as lines:
+        for line in itertools.islice(lines, count):
+            print_line(line)
+            totals["failed" if line["status"] != "ok" else "computed" if line["reused"] == "no" else "reused"] += 1
+    note(f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} without an answer")
+    raise typer.Exit(1 if totals["failed"] else 0)
 
 
 def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
@@ -110,7 +140,7 @@ def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
                 np.save(file, tensor, allow_pickle=False)
 
 
-def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> None:
+def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoReturn:
     """Wait for the outcomes or for Ctrl-C, and print their figures."""
     import numpy as np
 
@@ -169,8 +199,8 @@ def _show(answer: Answer) -> None:
         print_text(f"others      {len(answer.objects) - SHOWN_OBJECTS} objects; --json has them all")
     for name, tensor in answer.tensors.items() if answer.answer is None or len(answer.tensors) > 1 else ():
         print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_values(tensor)}")
-    for note in answer.notes:
-        print_text(f"note        {note}")
+    for left_out in answer.notes:
+        print_text(f"note        {left_out}")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.handed_over:

@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption, pages_config
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
-
-if TYPE_CHECKING:
-    from drlctl.serving.http_status import PagesConfig
 
 
 def command(
@@ -22,9 +19,11 @@ def command(
     scenario: Annotated[
         str,
         typer.Option(
-            help="Scenario with the model and the settings: a shipped one, or the path of a .toml file.", autocompletion=complete_scenario
+            help="Scenario with the model and the settings: a shipped one, or the path of a .toml file [default: local; with --emulate,"
+            " congested].",
+            autocompletion=complete_scenario,
         ),
-    ] = "congested",
+    ] = "",
     settings: SetOption = None,
     listen: Annotated[
         str, typer.Option(help="Address for the tier below and clients: tcp://HOST:PORT or ipc://PATH; port * is a free one.")
@@ -32,7 +31,11 @@ def command(
     keys: KeysOption = None,
     insecure: InsecureOption = False,
     http: Annotated[
-        str, typer.Option(help="HOST:PORT for the pages /livez, /readyz, /metrics and /status, like 127.0.0.1:9100 [default: none].")
+        str,
+        typer.Option(
+            help="HOST:PORT for the pages /livez, /readyz, /metrics and /status, like 127.0.0.1:9100. A device also takes requests there,"
+            " below /v2 [default: none]."
+        ),
     ] = "",
     certificate: CertificateOption = None,
     traces: Annotated[
@@ -145,8 +148,8 @@ def command(
         if tier != "device":
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
-    pages = _pages(http, listen, certificate, keys, insecure) if http else None
-    chosen = load_scenario(scenario, allow_network or (), settings=settings)
+    pages = pages_config(http, certificate, keys, insecure, listen) if http else None
+    chosen = load_scenario(scenario or ("congested" if emulate else "local"), allow_network or (), settings=settings)
     given = NodeConfig(
         name=name or tier,
         tier=tier,
@@ -170,20 +173,17 @@ def command(
     )
     config = in_scenario(given, chosen, emulate=emulate, providers=tuple(provider or ()))
     configure(verbose=verbose)
+    make_front = None
+    if pages is not None and tier == "device":
+        from drlctl.fronts.http.front import HttpFront
+
+        make_front = HttpFront
     if not traces:
-        raise typer.Exit(serve(config, pages))
+        raise typer.Exit(serve(config, pages, None, make_front))
     from drlctl.serving.traces import Traces
 
     with closing(Traces(traces, config.name, max_traces)) as sender:
-        raise typer.Exit(serve(config, pages, sender.add))
-
-
-def _pages(http: str, listen: str, certificate: Path | None, keys: Path | None, insecure: bool) -> PagesConfig:
-    from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.http_status import PagesConfig
-
-    keys = find_keys(keys, insecure, listen, f"http://{http}")
-    return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
+        raise typer.Exit(serve(config, pages, sender.add, make_front))
 
 
 def _named_paths(options: Iterable[str]) -> dict[str, str]:

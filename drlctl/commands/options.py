@@ -5,11 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
+
+if TYPE_CHECKING:
+    from drlctl.serving.http_status import PagesConfig
 
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
@@ -44,6 +47,19 @@ CertificateOption = Annotated[
     typer.Option(
         "--certificate",
         help="PEM file with a certificate and its private key, for HTTPS; required if other hosts can reach --http [default: none].",
+    ),
+]
+DeviceOption = Annotated[
+    str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: that of the running `drlctl up`].")
+]
+TenantOption = Annotated[str, typer.Option("--tenant", help="Tenant whose share of the nodes requests use [default: the first].")]
+MaxSimilarityOption = Annotated[
+    float,
+    typer.Option(
+        "--max-similarity",
+        min=0,
+        max=1,
+        help="How much of a picture may be rebuilt from what leaves the device; with 0, nothing leaves it.",
     ),
 ]
 SeedOption = Annotated[int, typer.Option("--seed", min=0, help="Seed of requests, links, pictures and learning.")]
@@ -112,3 +128,12 @@ def split_names(text: str) -> tuple[str, ...]:
 def as_options(settings: Sequence[str] | None) -> str:
     """` --set KEY=VALUE` for each setting, to follow the scenario in a suggested command."""
     return "".join(f" --set {shlex.quote(setting)}" for setting in settings or ())
+
+
+def pages_config(http: str, certificate: Path | None, keys: Path | None, insecure: bool, *others: str) -> PagesConfig:
+    """The protection of --http.  `others`: further addresses of the process, which need keys if other hosts can reach them."""
+    from drlctl.runtime.transport.sockets import find_keys
+    from drlctl.serving.http_status import PagesConfig
+
+    keys = find_keys(keys, insecure, *others, f"http://{http}")
+    return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)

@@ -144,7 +144,11 @@ def fit(
 @app.command()
 def video(
     frames: Annotated[
-        Path | None, typer.Argument(help=f"Folder with the frames of one fixed camera, as pictures [default: {FRAMES} in $DRLCTL_DATA].")
+        str | None,
+        typer.Argument(
+            help="Frames of one fixed camera: a folder of pictures, or the first 300 of a video file, a stream or a camera, which need the"
+            f" extra `video` [default: {FRAMES} in $DRLCTL_DATA]."
+        ),
     ] = None,
     target: Annotated[float, typer.Option(min=0.01, max=1.0, help="Least accuracy: F1 score against the golden setting.")] = 0.9,
     cost: Annotated[Literal["energy", "bytes", "compute"], typer.Option(help="Cost to minimise.")] = "energy",
@@ -183,8 +187,8 @@ def video(
         raise InvalidInput(str(exc)) from exc
     if frames is None:
         if (data := data_dir()) is None:
-            raise InvalidDataset("no frames: give a folder with the pictures of one fixed camera, or set DRLCTL_DATA")
-        frames = data / FRAMES
+            raise InvalidDataset("no frames: give a video or a folder with the pictures of one fixed camera, or set DRLCTL_DATA")
+        frames = str(data / FRAMES)
     chosen = load_scenario(scenario, settings=settings)
     with ProgressLine() as progress:
         folder = run_video(frames, chosen, policy, tier=tier, seed=seed, root=out, run_name=name, progress=progress)

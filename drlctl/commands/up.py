@@ -11,15 +11,17 @@ import typer
 
 from drlctl.commands.options import (
     BundleOption,
+    CertificateOption,
     LearningOption,
     MaxDriftOption,
     ModelOption,
     OwnPolicyOption,
     ProfileOption,
-    ScenarioArgument,
     SetOption,
     StateOption,
+    pages_config,
 )
+from drlctl.console.completion import complete_scenario
 from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
@@ -27,11 +29,21 @@ if TYPE_CHECKING:
     from drlctl.envs.pairing import Pair
     from drlctl.envs.scenario import Scenario
     from drlctl.runtime.messages import TauSpec
+    from drlctl.runtime.node.launch import Process
     from drlctl.system.cluster import PublishedSystem
+    from drlctl.system.monitor import SystemHealth
 
 
 def command(
-    scenario: ScenarioArgument = "congested",
+    scenario: Annotated[
+        str,
+        typer.Argument(
+            help="A shipped scenario, or the path of a .toml file [default: that of the bundle; with only --model local, which emulates"
+            " nothing; else congested].",
+            show_default=False,
+            autocompletion=complete_scenario,
+        ),
+    ] = "",
     settings: SetOption = None,
     model: ModelOption = "",
     bundle: BundleOption = None,
@@ -40,7 +52,18 @@ def command(
     ] = "",
     policy: OwnPolicyOption = "",
     profile: ProfileOption = None,
-    http: Annotated[str, typer.Option(help="HOST:PORT of the live page; port 0 is a free one.")] = "127.0.0.1:0",
+    http: Annotated[
+        str, typer.Option(help="HOST:PORT for requests over HTTP, and of the live page; port 0 is a free one.")
+    ] = "127.0.0.1:0",
+    keys: Annotated[
+        Path | None,
+        typer.Option(
+            help="Folder of `drlctl keys`, whose token --http then needs [default: $DRLCTL_KEYS or ~/.config/drlctl/keys if other hosts can"
+            " reach it, else none]."
+        ),
+    ] = None,
+    certificate: CertificateOption = None,
+    insecure: Annotated[bool, typer.Option("--insecure", help="Let other hosts use --http without a token and without HTTPS.")] = False,
     max_drift: MaxDriftOption = 2.0,
     learning: LearningOption = None,
     state: StateOption = None,
@@ -50,27 +73,29 @@ def command(
 
     The policy of the bundle decides each request, or your own.  Without one, the generalist does, or the device computes everything
     if the model has no profile.  The nodes run until Ctrl-C or SIGTERM, and a process that ends before is started again.
-    `drlctl infer` finds them, and a live page shows them.  When they are ready, their addresses are printed as one JSON line, unless
-    stdout is a terminal.
+    `drlctl infer` finds them, applications send requests to --http, and a live page there shows them.  When they are ready, their
+    addresses are printed as one JSON line, unless stdout is a terminal.
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.cost.model import build_cost_model
     from drlctl.envs.scenario import load_scenario
+    from drlctl.fronts.http.front import HttpFront
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.serving.controller.served import served_bundle
     from drlctl.system.cluster import cost_model_file, published_system
-    from drlctl.system.monitor import Watch, job_line, until_stopped
+    from drlctl.system.monitor import SystemHealth
     from drlctl.system.profiles import find_pair
     from drlctl.system.state import check_unpublished, state_path
     from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
-    chosen = load_scenario(scenario, settings=settings)
+    trained = load_bundle(bundle) if bundle is not None else None
+    chosen = load_scenario(scenario or _default_scenario(trained, model, profile), settings=settings)
+    pages = pages_config(http, certificate, keys, insecure)
     path = state_path(state)
     logs = (logs or log_dir()).absolute()
     check_unpublished(path)
-    trained = load_bundle(bundle) if bundle is not None else None
     if trained is not None:
         model = model or trained.manifest.cost_model.model
     pair = find_pair(chosen, model, profile)
@@ -86,21 +111,48 @@ def command(
         served = bundle or (cost_model if policy or not controller else None)
         daemon = None
         if served is not None:
-            options = ["--http", http, "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
+            options = [
+                "--http",
+                "127.0.0.1:0",
+                "--max-drift",
+                str(max_drift),
+                *(["--learning", str(learning)] if learning is not None else []),
+            ]
             daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "generalist"), options))
             controller = str(daemon.ready["address"])
+        health = SystemHealth()
+        front = stack.enter_context(contextlib.closing(HttpFront(pages, health, str(daemon.ready["http"]) if daemon is not None else "")))
         with ProgressLine() as progress:
             system = stack.enter_context(
                 published_system(chosen, path, progress, cost_model=cost_model, controller=controller, tau=tau, logs=logs)
             )
         note(*chosen.topology.emulation_notice())
-        _print_ready(system, path, logs, daemon.ready["http"] if daemon is not None else None)
-        try:
-            until_stopped(Watch(system, path, daemon))
-        finally:
-            if system.job is not None:
-                note(job_line(system.job.report))
-        note("stopping")
+        front.open("", chosen.models, state=path)
+        health.system = system
+        _print_ready(system, path, logs, front.address)
+        _run(system, path, daemon, health)
+
+
+def _run(system: PublishedSystem, state: Path, daemon: Process | None, health: SystemHealth) -> None:
+    """Keep the processes running until SIGINT or SIGTERM."""
+    from drlctl.system.monitor import Watch, job_line, until_stopped
+
+    try:
+        until_stopped(Watch(system, state, daemon))
+    finally:
+        health.system = None
+        if system.job is not None:
+            note(job_line(system.job.report))
+    note("stopping")
+
+
+def _default_scenario(trained: Bundle | None, model: str, profile: Path | None) -> str:
+    """A policy runs in the scenario that it was trained for, and an application's model at the speed of this host."""
+    from drlctl.envs.scenario import shipped_scenarios
+
+    if trained is not None and trained.manifest.provenance.scenario in shipped_scenarios():
+        return trained.manifest.provenance.scenario
+    return "local" if model and trained is None and profile is None else "congested"
 
 
 def _tau_rule(trained: Bundle, scenario: Scenario) -> TauSpec | None:
@@ -115,11 +167,11 @@ def _tau_rule(trained: Bundle, scenario: Scenario) -> TauSpec | None:
     return tau
 
 
-def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: object) -> None:
+def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: str) -> None:
     """Tell a user the next command, and a program the addresses."""
     if sys.stdout.isatty():
-        if page:
-            print_text(f"live page: {page}")
+        print_text(f"live page: {page}")
+        print_text(f"requests:  curl --data-binary @FILE {page}/v2/models/{system.state.model}/infer")
         print_text("ready, until Ctrl-C; next, in a second terminal: drlctl infer FILE")
         return
     print_line(
@@ -155,4 +207,6 @@ def _decider(bundle: Path | None, controller: str, has_profile: bool) -> str:
         return f"the controller at {controller}"
     if has_profile:
         return "the generalist, which comes with drlctl; train a policy for this scenario with `drlctl train` and pass it with --bundle"
-    return "the device, which computes everything itself, because there is no profile; `drlctl profile` makes one, for better decisions"
+    return (
+        "the device, which computes everything itself, because no profile fits; `drlctl profile` with the same scenario and model makes one"
+    )

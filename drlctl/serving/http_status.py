@@ -1,6 +1,7 @@
 """HTTP status pages of a node or the controller: /livez, /readyz, /metrics and /status, in a thread of their own.
 
-They read what the process's main loop wrote last, and never wait for it.
+They read what the process's main loop wrote last, and never wait for it.  A device adds the addresses below /v2
+(drlctl/fronts/http), which have the same protection.
 """
 
 from __future__ import annotations
@@ -9,20 +10,21 @@ import base64
 import contextlib
 import hmac
 import ipaddress
+import json
 import logging
 import socket
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from importlib import resources
 from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlsplit
 
 import msgspec
 import uvicorn
-from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
-from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
@@ -31,12 +33,24 @@ from drlctl.runtime.transport.sockets import check_listen, is_local
 log = logging.getLogger(__name__)
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
+PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
+"""Paths that need no token."""
+MAX_ERROR_CHARS = 1000
 
 MAX_CONNECTIONS = 200
 """A further connection ends the oldest one, so that silent clients neither use up the daemon's files nor lock others out."""
 
-Routes = Mapping[str, Callable[[Request], Response]]
+PAGE_HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+"""Of what browsers get."""
+
+Routes = Mapping[str, Callable[[Request], Response | Awaitable[Response]]]
 """Path -> the function that makes its page."""
+Api = Callable[[Request], Awaitable[Response]]
+"""The function that answers all requests below /v2."""
 
 
 class Health(Protocol):
@@ -78,27 +92,35 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
                 f" Or accept the risk with --insecure"
             )
 
-    def serve(self, health: Health, more: Routes | None = None) -> HttpStatus:
-        """Serve the pages of `health`, and `more`."""
+    def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
+        """Serve the pages of `health`, `more`, and `api`."""
         token = read_token(self.keys) if self.keys is not None else ""
         if not token and not is_local(f"http://{self.address}"):
-            log.warning("INSECURE: anybody who reaches %s can read the status pages", self.address)
-        return HttpStatus(self.address, health, token, self.certificate, more)
+            log.warning("INSECURE: anybody who reaches %s can %s", self.address, "send requests" if api else "read the status pages")
+        return HttpStatus(self.address, health, token, self.certificate, more, api)
 
 
 class HttpStatus:
     """Serves the pages until closed."""
 
-    def __init__(self, address: str, health: Health, token: str = "", certificate: Path | None = None, more: Routes | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        health: Health,
+        token: str = "",
+        certificate: Path | None = None,
+        more: Routes | None = None,
+        api: Api | None = None,
+    ) -> None:
         """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
 
-        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but /livez and /readyz; empty for none.
+        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those about health; empty for none.
         Without a token, these pages answer only requests that name this host.
         `certificate`: PEM file with a certificate and its private key, for HTTPS.
         """
         host, port = parse_host_port(address)
         config = uvicorn.Config(
-            _pages(health, token, host, more or {}),
+            _pages(health, token, host, more or {}, api),
             ssl_certfile=certificate,
             loop="asyncio",
             http="h11",
@@ -106,6 +128,7 @@ class HttpStatus:
             lifespan="off",
             log_config=None,
             access_log=False,
+            proxy_headers=False,
             server_header=False,
             timeout_graceful_shutdown=1,
             backlog=MAX_CONNECTIONS // 4,  # asyncio accepts so many before it closes any
@@ -164,31 +187,73 @@ class _Listener(socket.socket):
         return accepted
 
 
-def _pages(health: Health, token: str, host: str, more: Routes) -> Starlette:
+def packaged(package: str | None, name: str) -> bytes:
+    """The content of a file in a package."""
+    assert package is not None, "the caller is a module of a package"
+    return resources.files(package).joinpath(name).read_bytes()
+
+
+def file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
+    """The route of a part of a page."""
+    return lambda _: Response(content, headers=PAGE_HEADERS, media_type=media_type)
+
+
+def api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+    """A failure as the Open Inference Protocol has it."""
+    headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
+    return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
+
+
+def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+    return PlainTextResponse(f"{text}\n", status, headers)
+
+
+def _pages(health: Health, token: str, host: str, more: Routes, api: Api | None) -> ASGIApp:
     own_names = {"localhost", host.lower(), socket.gethostname().lower()}
-    public: Routes = {
+    pages: Routes = {
         "/livez": lambda _: _health(health.live(), "the main loop hangs"),
         "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
-    }
-    pages: Routes = {
-        **public,
         "/metrics": lambda _: Response(health.exposition(), media_type=METRICS),
         "/status": lambda _: JSONResponse(health.status()),
         **more,
     }
 
-    async def answer(request: Request) -> Response:
+    def answer(request: Request) -> Response | Awaitable[Response]:
         path = request.scope["path"]  # `request.url` depends on the header Host
-        if path not in pages:
-            return PlainTextResponse(f"pages: {', '.join(pages)}\n", 404)
-        if token and path not in public and not hmac.compare_digest(_given_token(request), token.encode()):
-            headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if path in more else "Bearer"}
-            return PlainTextResponse("this page needs the token in http.token in the folder of `drlctl keys`\n", 401, headers)
-        if not token and path not in public and not _names_this_host(request, own_names):
-            return PlainTextResponse("without keys, use an IP address, localhost, this host's name or the name in --http\n", 421)
-        return pages[path](request)
+        is_api = api is not None and (path == "/v2" or path.startswith("/v2/"))
+        route, error = (api, api_error) if is_api else (pages.get(path), _text_error)
+        if route is None:
+            return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
+        if not is_api and request.method not in ("GET", "HEAD"):
+            return error(405, f"expected GET, got {request.method}", {"Allow": "GET, HEAD"})
+        if path in PUBLIC:
+            return route(request)
+        if token and not hmac.compare_digest(_given_token(request), token.encode()):
+            asks_browser = path in more and path not in ("/metrics", "/status")
+            headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
+            return error(401, "this page needs the token in http.token in the folder of `drlctl keys`", headers)
+        if not token and not _names_this_host(request, own_names):
+            return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
+        if is_api and _is_from_another_site(request):
+            return error(403, "a web page of another origin may not send requests")
+        return route(request)
 
-    return Starlette(routes=[Route("/{path:path}", answer)])
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        response = answer(Request(scope, receive))
+        await (response if isinstance(response, Response) else await response)(scope, receive, send)
+
+    return app
+
+
+def _is_from_another_site(request: Request) -> bool:
+    """Whether a browser has sent the request for a page of another origin.  It would add a password that it remembers.
+
+    Source: the Fetch standard's headers Sec-Fetch-Site and Origin, as CrossOriginProtection of Go's net/http reads them.
+    """
+    if (site := request.headers.get("sec-fetch-site")) is not None:
+        return site not in ("same-origin", "none")
+    origin = request.headers.get("origin")
+    return origin is not None and origin.partition("://")[2] != request.headers.get("host")
 
 
 def _names_this_host(request: Request, own_names: set[str]) -> bool:

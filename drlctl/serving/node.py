@@ -8,9 +8,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
 from drlctl.runtime.errors import DrlctlError
@@ -27,13 +28,30 @@ from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.systemd import is_supervised, notifying
 
 if TYPE_CHECKING:
-    from drlctl.serving.http_status import PagesConfig
+    from drlctl.serving.http_status import Health, PagesConfig
 
 
-def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Callable[[Outcome], None] | None = None) -> int:
+class Front(Protocol):
+    """The HTTP server of a device, which passes requests to it (drlctl/fronts/http)."""
+
+    address: str
+
+    def open(self, device: str, models: Sequence[str], keys: Path | None) -> None:
+        """The device listens at this address now."""
+
+    def close(self) -> None:
+        """Stop serving."""
+
+
+def serve(
+    config: NodeConfig,
+    pages: PagesConfig | None = None,
+    on_outcome: Callable[[Outcome], None] | None = None,
+    make_front: Callable[[PagesConfig, Health], Front] | None = None,
+) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a bundle or a cost model, otherwise device-only.
 
-    `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.
+    `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.  `make_front`: serves the pages, and requests too.
     """
     fallback = _fallback(config)
     policies = _bundles(config) if config.tier == "device" else None
@@ -42,10 +60,17 @@ def serve(config: NodeConfig, pages: PagesConfig | None = None, on_outcome: Call
     from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
 
     health = NodeHealth()
+    http = ""
+    on_ready = None
     with contextlib.ExitStack() as stack:
-        http = stack.enter_context(contextlib.closing(pages.serve(health))).address if pages is not None else ""
+        if pages is not None and make_front is not None:
+            front = stack.enter_context(contextlib.closing(make_front(pages, health)))
+            http = front.address
+            on_ready = partial(front.open, keys=Path(config.keys) if config.keys else None)
+        elif pages is not None:
+            http = stack.enter_context(contextlib.closing(pages.serve(health))).address
         stack.enter_context(notifying(health))
-        return run_node(config, fallback, health.update, http, on_outcome, policies)
+        return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready)
 
 
 def _bundles(config: NodeConfig) -> DeviceBundles:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from drlctl.experiments.running.placement import placement
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
@@ -52,13 +53,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     objects: tuple[FoundObject, ...]
     """The objects that a detector has found, the most likely first."""
     tensors: dict[str, np.ndarray]
-    """The model's outputs by name.  Empty, like `classes`, if the frame filter has repeated an answer."""
+    """The model's outputs by name."""
     notes: tuple[str, ...]
     """The parts of the input that the model did not get, such as the sides of a cropped picture."""
     model: str
     """Name of the model that was asked."""
     version: str
     """Its version.  All nodes that computed the answer have that one."""
+    computed_on: str
+    """The tiers that computed it, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
@@ -116,6 +119,7 @@ def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manif
             notes=sent.notes,
             model=manifest.model,
             version=manifest.version,
+            computed_on=_computed_on(outcome, manifest),
             emulated=emulated,
             outcome=outcome,
         )
@@ -124,6 +128,15 @@ def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manif
     if outcome.status != "ok":
         raise _ERRORS[outcome.status](answer)
     return answer
+
+
+def _computed_on(outcome: Outcome, manifest: Manifest) -> str:
+    """After an early exit, the tiers above have not computed."""
+    if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
+        return ""
+    end = manifest.exit_ends[outcome.exit]
+    p, q = outcome.decision.cuts
+    return placement(msgspec.structs.replace(outcome.decision, cuts=(min(p, end), min(q, end)), exit=outcome.exit), manifest.exit_ends)
 
 
 def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:

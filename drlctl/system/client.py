@@ -10,20 +10,23 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import Self, Unpack
 
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.system.answers import Answer
 from drlctl.system.request_inputs import Data
-from drlctl.system.submitter import RequestOptions, Submitter, checked, prepare
+from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, checked, prepare
 
 BATCH_IN_FLIGHT = 4
 """Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
+QUICK_BYTES = 1 << 18
 
 
 class Client:
@@ -31,11 +34,15 @@ class Client:
 
     It connects at its first request, and again after the device has restarted.
     `address`: that of the device; by default the one that `drlctl up` publishes in `state`, or in the default file.
-    `insecure`: connect to another host without a key.
+    `insecure`: connect to another host without a key.  `keys`: the folder of `drlctl keys`, if it is not the user's own.
     """
 
-    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False) -> None:
-        self._submitter = Submitter(address, state, insecure)
+    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False, keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, state, insecure, keys)
+
+    def describe(self, model: str = "") -> Manifest:
+        """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost."""
+        return self._submitter.model({"model": model}).result().manifest
 
     def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
         """Send a request and wait for the answer.
@@ -115,8 +122,21 @@ class Client:
 class AsyncClient:
     """`Client` for asyncio, with the same arguments.  It reads files and resizes pictures in threads, so the event loop never waits."""
 
-    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False) -> None:
-        self._submitter = Submitter(address, state, insecure)
+    def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False, keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, state, insecure, keys)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device is reached now."""
+        return self._submitter.is_connected
+
+    async def describe(self, model: str = "") -> Manifest:
+        """As `Client.describe`."""
+        return (await self._model({"model": model})).manifest
+
+    async def _model(self, options: RequestOptions) -> ServedModel:
+        asking = self._submitter.model(options)
+        return asking.result() if asking.done() else await asyncio.wrap_future(asking)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
         """As `Client.infer`.  Do not change the data until it returns.  If it is cancelled, the nodes still finish the request."""
@@ -138,13 +158,13 @@ class AsyncClient:
 
     async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
-        model = await asyncio.wrap_future(self._submitter.model(options))
-        request = await asyncio.to_thread(prepare, data, options, model, time.perf_counter())
+        preparing = partial(prepare, data, options, await self._model(options), time.perf_counter())
+        request = preparing() if _is_quick(data) else await asyncio.to_thread(preparing)
         sending = self._submitter.send(request)
 
         async def wait() -> Answer:
             reply = await asyncio.wrap_future(sending)
-            if _is_refused(reply) and request.is_outdated(model := await asyncio.wrap_future(self._submitter.model(options))):
+            if _is_refused(reply) and request.is_outdated(model := await self._model(options)):
                 again = await asyncio.to_thread(prepare, data, options, model, request.began_at_s)
                 return again.read(await asyncio.wrap_future(self._submitter.send(again)))
             return request.read(reply)
@@ -160,6 +180,11 @@ class AsyncClient:
 
     async def __aexit__(self, *exc: object) -> None:
         await self.aclose()
+
+
+def _is_quick(data: Data) -> bool:
+    """Whether the data are a small JPEG file, of which only the header is read.  That takes less time than passing it to a thread."""
+    return isinstance(data, bytes | bytearray) and len(data) <= QUICK_BYTES and data.startswith(b"\xff\xd8")
 
 
 def _is_refused(reply: Reply) -> bool:

@@ -2,20 +2,43 @@
 
 from __future__ import annotations
 
-import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from types import FrameType
 
 from drlctl.console.output import note
 from drlctl.envs.system import JobReport
+from drlctl.runtime.host.signals import stopping_on_signals
 from drlctl.runtime.node.launch import Process
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.restarts import restarters_of
 from drlctl.system.state import restore_state
 
 CHECK_PERIOD_S = 0.5
+
+
+class SystemHealth:
+    """The status pages of a system on this host.  Its controller, if it has one, has better ones for /status and /metrics."""
+
+    def __init__(self) -> None:
+        self.system: PublishedSystem | None = None
+        """None while it starts or stops."""
+
+    def live(self) -> bool:
+        """True, because its processes are started again."""
+        return True
+
+    def ready(self) -> bool:
+        """Whether the device runs."""
+        return self.system is not None and not self.system.nodes.has_ended("device")
+
+    def status(self) -> dict[str, object]:
+        """The content of /status."""
+        return {"ready": self.ready(), "addresses": self.system.state.addresses if self.system is not None else {}}
+
+    def exposition(self) -> bytes:
+        """The content of /metrics."""
+        return b"# Only a controller has metrics, and this system has none.\n"
 
 
 class Watch:
@@ -52,14 +75,6 @@ def job_line(report: JobReport) -> str:
 def until_stopped(check: Callable[[], None]) -> None:
     """Block until SIGINT or SIGTERM, and call `check` every `CHECK_PERIOD_S`.  Its exceptions are raised."""
     stop = threading.Event()
-
-    def on_signal(_number: int, _frame: FrameType | None) -> None:
-        stop.set()
-
-    previous = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
+    with stopping_on_signals(stop.set):
         while not stop.wait(CHECK_PERIOD_S):
             check()
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
@@ -161,10 +160,7 @@ def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the array
 def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
     """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
     are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
-    if manifest.own_inputs and not are_pixels:
-        return manifest.own_inputs
-    inputs = zip(manifest.input_names, manifest.inputs, strict=True)
-    return [TensorType(name=name, **msgspec.structs.asdict(spec)) for name, spec in inputs]
+    return manifest.own_inputs if manifest.own_inputs and not are_pixels else manifest.input_types
 
 
 def _as_array(data: Any) -> np.ndarray:

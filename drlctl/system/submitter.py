@@ -130,9 +130,10 @@ class Submitter:
     Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
     """
 
-    def __init__(self, address: str, state: str | Path | None, insecure: bool) -> None:
+    def __init__(self, address: str, state: str | Path | None, insecure: bool, keys: str | Path | None = None) -> None:
         self._locate = partial(_locate, address, Path(state) if state else None)
         self._insecure = insecure
+        self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
         """By the name that callers give."""
         self._asking: dict[str, Future[ServedModel]] = {}
@@ -159,6 +160,11 @@ class Submitter:
         if asking is future:
             threading.Thread(target=self._learn, args=(name,), name="drlctl models", daemon=True).start()
         return asking
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device is reached now."""
+        return self._connection is not None and self._connection.is_connected
 
     def send(self, request: PreparedRequest) -> Future[Reply]:
         """Send a request, as `Multiplexer.send`."""
@@ -187,7 +193,7 @@ class Submitter:
     def _ask(self, name: str) -> ServedModel:
         num_breaks = self._connect().num_breaks
         address, deadline_s = self._locate()
-        with Context(insecure=self._insecure) as context, Session(context, address) as session, TemporaryDirectory() as folder:
+        with Context(self._keys, self._insecure) as context, Session(context, address) as session, TemporaryDirectory() as folder:
             status = session.status()
             first = served_model(status, address)
             if name and name not in status.models:
@@ -200,7 +206,7 @@ class Submitter:
             if self._connection is None:
                 locate = self._locate  # the connection's thread must not keep this object alive
                 self._pid = os.getpid()
-                self._connection = Multiplexer(lambda: locate()[0], self._insecure)
+                self._connection = Multiplexer(lambda: locate()[0], self._insecure, self._keys)
                 weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
         if self._is_closed:
             self._connection.close()

@@ -40,6 +40,7 @@ class RequestComparer:
 
         A request that missed its deadline has no times of tiers.  If it should have needed less than half of the deadline, its tiers
         share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
+        On a tier with several cores, any time between that with all threads and that with one is as expected.
         """
         predictor = self._predictor(ended.decision)
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
@@ -47,7 +48,8 @@ class RequestComparer:
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(plain_state(observation)).latency_s[path, 0])
-        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
+        has_size = observation.file_bytes or observation.tensor_bytes
+        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and has_size else 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)
@@ -56,6 +58,12 @@ class RequestComparer:
                 return {}
             whole = Times(whole.expected_s, ended.deadline_s)
             measured = [own_s * (1 + (whole.measured_s - whole.expected_s) / sum(expected)) for own_s in expected]
+        else:
+            speedups = [model.cores(tier).speedup for tier in TIERS]
+            nearest = [min(max(took_s, own_s), own_s * most) for own_s, took_s, most in zip(expected, measured, speedups, strict=True)]
+            unexplained_s = max(0.0, whole.measured_s - whole.expected_s)
+            whole = Times(whole.expected_s + min(sum(nearest) - sum(expected), unexplained_s), whole.measured_s)
+            expected = nearest
         tiers = zip(TIERS, map(Times, expected, measured), strict=True)
         return {"latency": whole, **{tier: times for tier, times in tiers if times.expected_s > 0}}
 

@@ -13,10 +13,14 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",
+    "cloud_busy": "1 if the cloud has a backlog, else 0",
+    "edge_busy": "the same for the edge",
+    "device_busy": "the same for the device",
     "arrivals_edge": "arrival_rate_per_s * edge_left",
     "arrivals_device": "arrival_rate_per_s * device_backlog_s",
     "arrivals_uplink": "arrival_rate_per_s * uplink_pace * uplink_queue",
@@ -86,6 +90,8 @@ class Inputs:
         self._scratch = np.empty(num, dtype)
         self._raw = self._span(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._span("cloud_backlog_s", "edge_backlog_s")
+        self._busy = self._span("cloud_busy", "device_busy")
+        self._three_backlogs = self._span("cloud_left", "device_backlog_s")
         self._left = self._span("cloud_left", "edge_left")
         self._rates = self._span("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s")
         self._paces = self._span("uplink_pace", "wan_pace")
@@ -109,6 +115,7 @@ class Inputs:
         np.minimum(matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
         np.copyto(self._left, self._backlogs)
+        np.sign(self._three_backlogs, out=self._busy)
         np.reciprocal(self._rates, out=self._paces)
         np.multiply(self._outstanding, self._wan_then_uplink_pace, out=self._queues)
         np.add(self._uplink_queue, self._overdue, out=self._uplink_queue)
@@ -137,37 +144,48 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
     x_imposed     arrival rate * ((queue + s)^2 - queue^2) / 2, where s is the time that the request occupies x: how much longer later
                   requests wait in total, if all of them use x.  One that arrives t seconds from now finds queue + s - t seconds of work
                   in place of queue - t, or of none
+
+    On a tier with several cores, s is one core's share of the time.  A request that finds a backlog there has only one thread.
     """
     column = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
+    device_s, edge_s = _occupied(cost_model, column)
     row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
     terms = {
         **_times(cost_model, column, row, fixed=1.0),
         "uplink_s": column["uplink_bytes"] * row["uplink_pace"],
         "wan_s": column["wan_bytes"] * row["wan_pace"],
-        "device_imposed": column["device_s"] * row["arrivals_device"] + column["device_s"] ** 2 / 2 * row["arrival_rate_per_s"],
+        "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["arrival_rate_per_s"],
         "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_pace"],
-        "edge_imposed": column["edge_s"] * row["arrivals_edge"] + column["edge_s"] ** 2 / 2 * row["arrival_rate_per_s"],
+        "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["arrival_rate_per_s"],
     }
     return np.stack([terms[name] for name in LINEAR])
 
 
-def file_terms(cost_model: CostModel) -> FloatArray:
+def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
     """The change of the linear terms for each byte by which a picture file is larger than the mean, float64 [LINEAR, V, COLUMNS].
 
+    `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
     The imposed delays are quadratic in the size, and this is their derivative at the mean.
     """
     mean = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
-    change = {name: values[:, None] for name, values in cost_model.per_file_byte.items()}
+    change = {name: values[:, None] for name, values in facts.items()}
+    device_s, edge_s = _occupied(cost_model, mean)
+    more_device_s, more_edge_s = _occupied(cost_model, change)
     row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
     terms = {
         **_times(cost_model, change, row, fixed=0.0),
         "uplink_s": change["uplink_bytes"] * row["uplink_pace"],
         "wan_s": change["wan_bytes"] * row["wan_pace"],
-        "device_imposed": change["device_s"] * (row["arrivals_device"] + mean["device_s"] * row["arrival_rate_per_s"]),
+        "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["arrival_rate_per_s"]),
         "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_pace"]),
-        "edge_imposed": change["edge_s"] * (row["arrivals_edge"] + mean["edge_s"] * row["arrival_rate_per_s"]),
+        "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["arrival_rate_per_s"]),
     }
     return np.stack([terms[name] for name in LINEAR])
+
+
+def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:
+    """Seconds that a request adds to the backlogs of device and edge, each [V, 1]."""
+    return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores("edge").load_factor
 
 
 def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
@@ -179,9 +197,10 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     used = {name: flags > 0 for name, flags in uses_of(model).items()}
     one = row["one"]
     overheads = model.overheads
-    at_uplink = column["device_s"] * one
+    computing = {tier: column[f"{tier}_s"] * (one + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]) for tier in TIERS}
+    at_uplink = computing["device"]
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
-    at_wan = at_edge + column["edge_s"] * one
+    at_wan = at_edge + computing["edge"]
     at_cloud = at_wan + column["wan_bytes"] * row["wan_pace"] + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
     back = uses["uplink"] * (row["uplink_delay_s"] + model.result_bytes / model.uplink_down_bytes_per_s * one)
     back = back + uses["wan"] * (row["wan_delay_s"] + model.result_bytes / model.wan_down_bytes_per_s * one)
@@ -192,7 +211,7 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
         "edge_late": used["edge"] * (fixed * row["edge_left"] - at_edge),
         "wan_late": used["wan"] * (fixed * row["wan_queue"] - at_wan),
         "cloud_late": used["wan"] * (fixed * row["cloud_left"] - at_cloud),
-        "latency_s": fixed * overheads.base_s * one + at_cloud + column["cloud_s"] * one + back,
+        "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + back,
     }
 
 

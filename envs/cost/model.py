@@ -32,7 +32,7 @@ from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Tier
-from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
+from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
@@ -133,6 +133,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Whether they come within the radio's tail, so that no decision changes the energy of promotion and tail."""
     model_version: str = ""
     """As in the profile."""
+    tier_cores: tuple[Cores, Cores, Cores] | None = None
+    """Of device, edge and cloud; None: each has one."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -165,6 +167,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         for name, value in (("result_bytes", self.result_bytes), *msgspec.structs.asdict(self.overheads).items()):
             if not (math.isfinite(value) and value >= 0):
                 raise InvalidProfile(f"cost model: {name} must be finite and >= 0, got {value}")
+
+    def cores(self, tier: Tier) -> Cores:
+        """The cores of a tier."""
+        return self.tier_cores[TIERS.index(tier)] if self.tier_cores is not None else Cores()
 
     def fits_version(self, version: str) -> bool:
         """Whether it is for this version of the model.  An unknown version fits every other."""
@@ -348,6 +354,7 @@ def build_cost_model(
     return CostModel(
         model=profile.model,
         model_version=profile.model_version,
+        tier_cores=_tier_cores(profile, scenario),
         exit_ends=profile.exit_ends,
         decisions=chosen,
         **per_exit_path,
@@ -373,6 +380,11 @@ def build_cost_model(
         load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
     )
+
+
+def _tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores, Cores] | None:
+    device, edge, cloud = (profile.cores(scenario.topology, tier) for tier in TIERS)
+    return None if device == edge == cloud == Cores() else (device, edge, cloud)
 
 
 def _joules(profile: Profile, decisions: Sequence[Decision], owners: Sequence[int], exits: Sequence[int]) -> tuple[float, ...]:

@@ -46,7 +46,7 @@ from drlctl.envs.objective import is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.energy.model import request_energy_joules
 from drlctl.runtime.energy.radio import waking
-from drlctl.runtime.messages import Observation
+from drlctl.runtime.messages import TIERS, Observation
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -123,7 +123,9 @@ class Timeline:
         self.error: FloatArray | None = None
         """[V or D, N]: P(wrong) for each input; None if it does not depend on the input."""
         self.more_bytes: FloatArray | None = None
-        """[N]: bytes by which each picture file is larger than the mean; None if inputs are tensors."""
+        """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
+        self.tensor_bytes: FloatArray | None = None
+        """As in RawState."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -182,6 +184,9 @@ class Predictor:
         timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
+            if raw.tensor_bytes is not None:  # they are sent like a file of that size, but not decoded
+                timeline.linear -= self._files.decoding @ (timeline.inputs.columns * raw.tensor_bytes)
+        timeline.tensor_bytes = raw.tensor_bytes
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.deadlines.refresh()
@@ -197,7 +202,7 @@ class Predictor:
         if self._exit_path_errors is not None:
             timeline.error = self.exit_path_errors(raw)
             timeline.error_change[:] = 0.0 if timeline.error is None else (timeline.error - self._exit_path_error) * (1 - timeline.miss)
-        if self._charge_prices is not None:
+        if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
             if self._files is not None and timeline.more_bytes is not None:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
@@ -222,7 +227,10 @@ class Predictor:
         if self._files is None or timeline.more_bytes is None:
             return quantities
         changes = zip(quantities, self._files.quantities, strict=True)
-        return ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
+        quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
+        if timeline.tensor_bytes is None:
+            return quantities
+        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules[:, None] * timeline.tensor_bytes)
 
     def exit_path_errors(self, raw: RawState) -> FloatArray | None:
         """[V, N]: P(wrong) of every exit path for each input; None if the states have no difficulty.
@@ -255,7 +263,8 @@ class Predictor:
         """The fields of Prediction for exit paths, [V, N]."""
         model = self.cost_model
         inputs = timeline.inputs
-        compute = {name: np.array(getattr(model, name))[:, None] for name in ("device_s", "edge_s", "cloud_s")}
+        slower = {tier: 1 + (model.cores(tier).speedup - 1) * inputs[f"{tier}_busy"] for tier in TIERS}
+        compute = {f"{tier}_s": np.array(getattr(model, f"{tier}_s"))[:, None] * slower[tier] for tier in TIERS}
         waits = np.diff(np.maximum.accumulate(timeline.late_s), axis=0, prepend=0.0)
         uplink_s = 2 * inputs["uplink_delay_s"] + model.overheads.uplink_s + model.result_bytes / model.uplink_down_bytes_per_s
         wan_s = 2 * inputs["wan_delay_s"] + model.overheads.wan_s + model.result_bytes / model.wan_down_bytes_per_s
@@ -281,10 +290,14 @@ class _FileEffects:
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         assert cost_model.files is not None
         self._mean_bytes = cost_model.files.mean_bytes
-        self.linear: FloatArray = file_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
+        self.linear: FloatArray = file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
+        decoding = change | {"uplink_bytes": nothing, "wan_bytes": nothing}
+        self.decoding: FloatArray = file_terms(cost_model, decoding).reshape(-1, len(COLUMNS)).astype(dtype)
+        """The part of `linear` that is for decoding."""
         device = cost_model.compute_power, cost_model.radio_power
+        self.decoding_joules: Any = request_energy_joules(*device, change["device_s"], nothing, nothing, nothing)
         joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
         self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
@@ -293,8 +306,9 @@ class _FileEffects:
         """[V]; for prices that are linear in the quantities."""
 
     def more_bytes(self, raw: RawState) -> FloatArray | None:
-        """[N]; None if the states have no sizes of files."""
-        return None if raw.file_bytes is None else raw.file_bytes - self._mean_bytes
+        """[N]; None if the states have no sizes of pictures."""
+        input_bytes = raw.input_bytes
+        return None if input_bytes is None else input_bytes - self._mean_bytes
 
 
 def _without_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:

@@ -34,8 +34,10 @@ MANIFEST_NAME = "manifest.json"
 FORMAT = 1
 """Format of model folders. Raise it if a field changes its meaning or its default, but not for a new field with a default."""
 WEIGHTS_NAME = "weights.safetensors"
+SMALL_WEIGHTS_BYTES = 4 << 20
+"""Below this size, each segment of a variant has its own session."""
 LARGE_WEIGHTS_BYTES = 32 << 20
-"""From this size on, a variant's sessions have one stage each."""
+"""Below this size, the whole network has."""
 MIN_SIMILARITY = 1e-9
 """Of anything that leaves the device, so that a limit of 0 keeps everything on it."""
 
@@ -108,9 +110,12 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     def sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
         """The segments for which a node creates sessions to compute stages [start, stop) and the head of `exit`, if any.
 
-        It is one, or one for each stage if the weights are large, because each session has a copy of its weights.
+        Each session has a copy of its weights, so it is one only if they are small. Else segments share one for each stage, which
+        takes 10 to 20 % more time (MobileNetV2 in eight stages).
         """
-        if stop - start < 2 or self.weights is None or self.weights.num_bytes < LARGE_WEIGHTS_BYTES:
+        is_whole = stop - start == len(self.stage_reference_s)
+        limit_bytes = LARGE_WEIGHTS_BYTES if is_whole else SMALL_WEIGHTS_BYTES
+        if stop - start < 2 or self.weights is None or self.weights.num_bytes < limit_bytes:
             return [(start, stop, exit)]
         return [*((stage, stage + 1, None) for stage in range(start, stop - 1)), (stop - 1, stop, exit)]
 
@@ -235,6 +240,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """The first tensor of a request, which for most models is the only one."""
         return self.inputs[0]
 
+    @property
+    def input_types(self) -> tuple[TensorType, ...]:
+        """`inputs` with their names."""
+        return _named(self.input_names, self.inputs)
+
+    @property
+    def output_types(self) -> tuple[TensorType, ...]:
+        """The outputs of the last exit, as a user's file declares them or as they were measured."""
+        return self.own_outputs or _named(self.output_names, next(iter(self.variants.values())).outputs[-1])
+
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""
         return self.exit_ends[decision.exit]
@@ -313,6 +328,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Reference seconds of all stages and the last head in fp32, or else in the first variant."""
         variant = "fp32" if "fp32" in self.variants else min(self.variants)
         return self.reference_s(variant, 0, self.num_stages, len(self.exit_ends) - 1)
+
+
+def _named(names: Sequence[str], specs: Sequence[TensorSpec]) -> tuple[TensorType, ...]:
+    return tuple(TensorType(name=name, dtype=spec.dtype, shape=spec.shape) for name, spec in zip(names, specs, strict=True))
 
 
 def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> float:

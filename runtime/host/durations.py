@@ -1,8 +1,10 @@
-"""Duration estimates for jobs that are repeated."""
+"""Durations of jobs: estimates for those that are repeated, and the time that they take together."""
 
 from __future__ import annotations
 
 import math
+import threading
+import time
 from collections.abc import Callable, Hashable
 
 SMOOTHING = 0.2
@@ -56,3 +58,30 @@ def least_s(again: Callable[[], float]) -> float:
         if spent_s >= WARM_S:
             break
     return least
+
+
+class BusyTime:
+    """The time in which at least one thread is inside a `with` block of this object."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._num_inside = 0
+        self._since_s = 0.0
+        self._earlier_s = 0.0
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._num_inside:
+                self._since_s = time.perf_counter()
+            self._num_inside += 1
+
+    def __exit__(self, *exc: object) -> None:
+        with self._lock:
+            self._num_inside -= 1
+            if not self._num_inside:
+                self._earlier_s += time.perf_counter() - self._since_s
+
+    def total_s(self) -> float:
+        """That time until now."""
+        with self._lock:
+            return self._earlier_s + (time.perf_counter() - self._since_s if self._num_inside else 0.0)

@@ -6,6 +6,7 @@ Source: cgroups(7).
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import platform
@@ -20,6 +21,11 @@ def usable_processors() -> float:
     """Number of processors whose time this process may use."""
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(float(processors), processor_limit())
+
+
+def usable_cores() -> int:
+    """Number of cores that this process can keep busy at the same time; at least 1."""
+    return max(1, round(usable_processors()))
 
 
 def describe_processor(system: Path = SYSTEM) -> str:
@@ -46,6 +52,12 @@ def memory_limit_bytes(system: Path = SYSTEM) -> float:
     """Most memory that the group may use; infinite, or more than the machine has, without a limit."""
     limits = [_read(group / name) for group in _groups("memory", system) for name in ("memory.max", "memory.limit_in_bytes")]
     return min([math.inf, *(int(limit) for limit in limits if limit.isdecimal())])
+
+
+def return_free_memory() -> None:
+    """Give the system the memory that the C library's allocator keeps after it was freed. Only glibc can."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _groups(controller: str, system: Path) -> Iterator[Path]:

@@ -1,9 +1,12 @@
 """Computation of model segments with ONNX Runtime.
 
-Sessions are created when they are first needed, from files that match the manifest's hashes, and kept until they are unloaded. The
-sessions of a variant share its weights, which are read once and freed with the last session. ONNX Runtime copies most of them for each
-session, so segments of a large variant share sessions of one stage each. Each request is computed by one thread,
-because nodes have one core each. Two nodes with two threads each are five times slower on two cores.
+Sessions are created when they are first needed, from files that match the manifest's hashes, and kept until they are unloaded. All
+threads share them. ONNX Runtime copies the weights into each session, so most segments run as a chain of their stages' sessions
+(`VariantInfo.sessions`).
+
+A session has a fixed number of threads, and one with several is slower while the other cores are busy. So an engine computes with one
+thread, and may have a twin with several for requests that are alone. Measured with MobileNetV2 on two cores: two threads need 0.6 of
+the time for one request, and achieve 0.75 of the throughput.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from drlctl.runtime.artifacts.examples import random_tensor
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, read_stored, segment_key
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
+from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import CPU, with_cpu
@@ -38,6 +42,8 @@ if TYPE_CHECKING:  # so that a change of the store does not change the key of a 
 
 LARGE_FACTOR = 4
 """After a request with this many times the typical number of values, a session returns its spare memory."""
+THREADED_FROM_S = 3e-3
+"""Variants with a shorter reference time always have one thread, because waking others would take much of the gain."""
 
 
 class Engine:
@@ -45,20 +51,31 @@ class Engine:
 
     `providers` are ONNX Runtime's execution providers in the order in which they are tried (runtime/inference/providers.py). With an
     empty order, those of this host are measured on each variant, and the fastest is the first.
+    `max_threads`: with more than 1, loading a segment also loads it in the twin that `threaded` returns.
 
     Raises UnknownModel for a folder without a model, InvalidConfig for unknown providers.
     """
 
-    def __init__(self, source: Path | StoredModel, num_threads: int = 1, providers: Sequence[str] = (CPU,)) -> None:
+    def __init__(self, source: Path | StoredModel, providers: Sequence[str] = (CPU,), max_threads: int = 1) -> None:
         self.manifest = load_manifest(source) if isinstance(source, Path) else source.manifest
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
-        self._num_threads = num_threads
+        self.num_threads = 1
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
         self._weights: dict[str, dict[str, ort.OrtValue]] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
         self._sessions: WeakValueDictionary[tuple[str, int, int, int | None], _Runner] = WeakValueDictionary()
         """All sessions in memory. The runners keep them."""
         self._loading = threading.Lock()
+        self._twin = Engine(source) if max_threads > 1 else None
+        if self._twin is not None:
+            self._twin.num_threads = max_threads
+            self._twin._weights = self._weights
+
+    def threaded(self, variant: str) -> Engine | None:
+        """The engine that computes a loaded variant with several threads; None if the variant is too quick, or is not on the CPU."""
+        if self._twin is None or self._providers.get(variant, ())[:1] != (CPU,):
+            return None
+        return self._twin if sum(self._info(variant).stage_reference_s) >= THREADED_FROM_S else None
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """Variant -> the execution providers that compute its loaded segments."""
@@ -75,14 +92,25 @@ class Engine:
         for name in self.manifest.variants if variant is None else [variant]:
             early_exit = bool(self._info(name).exit_thresholds)
             for segment in self.manifest.segments(tier, early_exit=early_exit):
-                self._runner(name, *segment)
+                self.load(name, *segment)
+        self.free_file_contents()
 
     def load(self, variant: str, start: int, stop: int, exit: int | None) -> None:
         """Load one segment. Raises UnknownModel, for example MissingFile for a file that cannot be read."""
         self._runner(variant, start, stop, exit)
+        if (twin := self.threaded(variant)) is not None:
+            twin.load(variant, start, stop, exit)
+
+    def free_file_contents(self) -> None:
+        """Free the weights as they were read, of which the sessions have copies. A further segment reads them again."""
+        with self._loading:
+            self._weights.clear()
+        return_free_memory()
 
     def unload(self, variant: str, start: int, stop: int, exit: int | None) -> None:
         """Free one segment, if loaded. The last segment of a variant also frees its weights."""
+        if self._twin is not None:
+            self._twin.unload(variant, start, stop, exit)
         with self._loading:
             self._runners.pop((variant, start, stop, exit), None)
             if all(loaded[0] != variant for loaded in self._runners):
@@ -166,10 +194,10 @@ class Engine:
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_trial_inputs, self.manifest, variant, start)
-        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self._num_threads, info.varying)
+        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads)
 
     def _shared_weights(self, variant: str, info: VariantInfo) -> dict[str, ort.OrtValue]:
-        """The weights of a variant, read and verified once. They are kept because sessions refer to their memory."""
+        """The weights of a variant, read and verified once for all its sessions."""
         if variant not in self._weights:
             data = self._read(info.weights) if info.weights is not None else b""
             try:

@@ -32,7 +32,7 @@ MIN_GAIN = 0.1
 MAX_DIFFERENCE = 0.05
 """Largest accepted difference to the CPU's results, relative to the largest of them."""
 MEMORY_SHARE = 0.75
-"""Share of the free memory that graphs with varying sizes may use. A request that needs more fails, and the process goes on."""
+"""Share of the free memory that the tensors of all graphs may use. A request that needs more fails, and the process goes on."""
 WARNING, FATAL = 2, 4
 """Severities of ONNX Runtime's log messages."""
 
@@ -44,12 +44,10 @@ class Graph(NamedTuple):
     """For log messages."""
     data: bytes
     weights: Mapping[str, ort.OrtValue]
-    """Sessions refer to their memory."""
+    """Sessions copy them. Source: AddExternalInitializers in ONNX Runtime's C API."""
     example: Callable[[], Sequence[np.ndarray]]
     """Makes inputs for a trial run."""
     num_threads: int = 1
-    is_varying: bool = False
-    """Whether requests decide the sizes of its tensors. All such graphs of a process share a limit of memory."""
 
 
 class MissingProvider(SystemFailure):
@@ -97,7 +95,7 @@ class ProviderSession:
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1]:
-            self._graph = self._graph._replace(data=b"")  # no other session will be opened
+            self._graph = self._graph._replace(data=b"", weights={})  # no other session will be opened
 
     def _run_on_next(self, failed: ort.InferenceSession, feed: dict[str, np.ndarray], error: Exception) -> list[np.ndarray]:
         """The first provider that succeeds stays in use. If all fail, the input is the cause, and nothing changes."""
@@ -136,10 +134,10 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     options.inter_op_num_threads = 1
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
-    if graph.is_varying:
-        _limit_shared_memory()
-        options.add_session_config_entry("session.use_env_allocators", "1")
-        options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
+    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads would use a core after each run
+    _limit_shared_memory()
+    options.add_session_config_entry("session.use_env_allocators", "1")
+    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
     if graph.weights:
         options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     if name == CPU:

@@ -83,6 +83,8 @@ class Measure(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     stop: int
     exit: int | None
     repeats: int
+    threaded: bool = False
+    """Whether to use the threads that the node has for a request that is alone."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -96,6 +98,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     request_id: int
     tier_s: tuple[float, ...]
     host_s: tuple[float, ...]
+    num_threads: int = 1
 
 
 class StatusQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -21,7 +21,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
 
     tier: Tier
     backlog_s: NotNegative = 0.0
-    """Expected seconds until all accepted work is computed, the rest of the running job included."""
+    """Expected seconds until a further job would start. With one core, that is when all accepted work is computed."""
     num_waiting: int = 0
     memory_bytes: int = 0
     """Peak resident set size of the process."""
@@ -37,6 +37,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Recent duration of computations relative to the expected one; 0 if unknown (runtime/protocol/admission.py)."""
     versions: dict[str, Version] = {}
     """Model -> its version on this node."""
+    cores: AtLeastOne = 1
+    """Requests that it computes at the same time."""
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,7 +135,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     links: tuple[LinkView, LinkView]
     """uplink (device to edge), wan (edge to cloud)"""
     neighbours_load: NotNegative = 0.0
-    """Seconds of work per second that others offered to the edge between its last two heartbeats. Above 1 its queue grows."""
+    """Seconds of work per second and core that others offered to the edge between two heartbeats. Above 1 its queue grows."""
     radio_idle_s: NotNegative = 0.0
     """Time since the radio last transmitted a request or an answer; 0 if it has neither promotion nor tail (runtime/energy/radio.py)."""
     trends: Trends = Trends()
@@ -148,6 +150,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The training job that runs beside the requests; None if there is none."""
     version: Version = ""
     """The device's version of the model."""
+    tensor_bytes: Count = 0
+    """Size of the input if it is tensors, such as a camera's pixels, although the model takes picture files too; else 0."""
 
     def __post_init__(self) -> None:
         if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):

@@ -45,6 +45,8 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     trusts: Callable[[str], bool] = lambda address: False
     """Whether the node may use an edge that others name."""
     processor: str = ""
+    host_cores: int = 1
+    """Cores that the node may use."""
     is_profiled: bool = False
     """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator."""
     bytes_of: BytesOf = sealed_bytes
@@ -97,7 +99,9 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         slowdown=slowdowns[0],
         has_emulated_link=(bool(config.above or config.discover) and up.emulated) or (bool(config.neighbours) and beside.emulated),
         has_fixed_times=tier.emulated or equipment.is_profiled,
+        cores=tier.cores_on(equipment.host_cores),
         max_waiting=tier.max_waiting,
+        max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
         max_similarity=config.max_similarity,
         batching=tier.batching,

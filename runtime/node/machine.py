@@ -81,13 +81,13 @@ class NodeMachine:
             case events.Tick():
                 return self._on_tick(event)
             case events.Computed():
-                self.scheduler.finished(event.at_s)
+                self.scheduler.finished(event.worker, event.at_s)
                 return self.pipeline.on_computed(event, event.at_s)
             case events.ComputedBatch():
-                self.scheduler.finished(event.at_s)
+                self.scheduler.finished(event.rows[0].worker, event.at_s)
                 return [effect for row in event.rows for effect in self.pipeline.on_computed(row, event.at_s)]
             case events.MeasuredRun():
-                self.scheduler.finished(event.at_s)
+                self.scheduler.finished(event.worker, event.at_s)
                 return [*self.measurements.done(event)]
             case events.Loaded() | events.FileKept() | events.PartRead():
                 return [*self.distribution.on_event(event)]
@@ -234,6 +234,7 @@ class NodeMachine:
             loaded=self.distribution.loaded,
             pace=self.scheduler.pace.least(at_s),
             versions=self.models.versions,
+            cores=self.identity.cores,
         )
         return (own, *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
 

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.segments import Segment, segments_of
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
-from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, RunBatch, RunMeasure
+from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
 from drlctl.runtime.protocol.loading.downloads import Trouble
 from drlctl.runtime.protocol.loading.segments import Loading, Waiting
@@ -53,8 +53,17 @@ class Pipeline:
     """By local id: peer, the peer's client and request id, combined into one number (runtime/messages/common.py)."""
     _deadlines: list[tuple[float, int]] = field(default_factory=list)
 
+    def no_room(self, payload: Payload) -> str | None:
+        """The reason if the node has no memory for a further input; else None. A single one always fits."""
+        held_bytes = sum(task.input_bytes for task in self.tasks.values())
+        if not held_bytes or held_bytes + num_bytes(payload.frames) <= self.identity.max_input_bytes:
+            return None
+        self.counters["refused_memory"] += 1
+        return f"{self.identity.tier}: {len(self.tasks)} unfinished requests hold {held_bytes / 1e6:.3g} MB, which is all that may wait"
+
     def accept(self, task: Task) -> None:
         """Take a task. From now on it ends by its deadline."""
+        task.input_bytes = num_bytes(task.payload.frames)
         self.tasks[task.request_id] = task
         self.counters["requests"] += 1
         heapq.heappush(self._deadlines, (task.expires_at_s, task.request_id))
@@ -127,40 +136,50 @@ class Pipeline:
 
     def _segments_in_use(self) -> set[Segment]:
         needed = {segment for task in self.tasks.values() for segment in task.segments}
-        return needed | self.measurements.segments | set(self.scheduler.running_segments)
+        return needed | self.measurements.segments | self.scheduler.running_segments
 
     def unload(self) -> list[Instruction]:
         """Unload the segments that were not in memory at the start of the node and are not in use."""
         return self.loading.reset(self._segments_in_use()) if self.loading is not None else []
 
     def _queue(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
-        """Let the task wait for the worker. The owner calls `start_next` after each event, and the task continues in `on_computed`."""
+        """Let the task wait for a worker. The owner calls `start_next` after each event, and the task continues in `on_computed`."""
         refusal = self.scheduler.offer(task, decision, at_s)
         return self.refuse(task, refusal) if refusal is not None else []
 
     def start_next(self, at_s: float) -> list[Effect]:
-        """Give the idle worker its next job, and refuse the tasks that have waited too long."""
-        job, late = self.scheduler.start_next(self.tasks, at_s)
-        out: list[Effect] = [job] if job is not None else []
-        if job is not None and not isinstance(job, RunMeasure):
-            rows = job.rows if isinstance(job, RunBatch) else (job,)
-            if len(rows) > 1:
-                self.counters["batches"] += 1
-                self.counters["batched_requests"] += len(rows)
-            for row in rows:
-                task = self.tasks[row.request_id]
-                task.state = "computing"
-                task.started_at_s = at_s
-                task.rows = len(rows)
-        for request_id in late:
-            out += self.refuse(self.tasks[request_id], TOO_LATE)
+        """Give the idle workers their next jobs, and refuse the tasks that have waited too long."""
+        out: list[Effect] = []
+        while self.scheduler.may_start:
+            job, late = self.scheduler.start_next(self.tasks, at_s)
+            if job is not None:
+                out.append(job)
+                self._started(job, at_s)
+            for request_id in late:
+                out += self.refuse(self.tasks[request_id], TOO_LATE)
+            if job is None:
+                break
         return out
 
+    def _started(self, job: Run | RunBatch | RunMeasure, at_s: float) -> None:
+        if isinstance(job, RunMeasure):
+            return
+        rows = job.rows if isinstance(job, RunBatch) else (job,)
+        if len(rows) > 1:
+            self.counters["batches"] += 1
+            self.counters["batched_requests"] += len(rows)
+        for row in rows:
+            task = self.tasks[row.request_id]
+            task.state = "computing"
+            task.started_at_s = at_s
+            task.worker = row.worker
+            task.rows = len(rows)
+
     def on_computed(self, event: Computed, at_s: float) -> list[Effect]:
-        """The worker has computed a task's stages."""
+        """A worker has computed a task's stages. Another one may still compute for an earlier request with the same id."""
         self.counters["overruns"] += event.overran
         task = self.tasks.get(event.request_id)
-        if task is None or task.decision is None or task.state != "computing":
+        if task is None or task.decision is None or task.state != "computing" or task.worker != event.worker:
             self.counters["late_computations"] += 1
             return []
         if event.error:

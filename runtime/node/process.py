@@ -11,24 +11,23 @@ import argparse
 import gc
 import math
 import os
-import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from types import FrameType
 from typing import TypeVar
 
 import msgspec
 import psutil
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.host.limits import describe_processor
+from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.host.signals import stopping_on_signals
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.keys.identity import split_address
@@ -84,6 +83,7 @@ def _equipment(config: NodeConfig, provision: Provision, fallback: Fallback | No
         fallback=fallback,
         trusts=_trust(config),
         processor=describe_processor(),
+        host_cores=usable_cores(),
     )
 
 
@@ -133,12 +133,21 @@ class NodeLoop:
             wake = self._waker.wake
             self._browser = stack.enter_context(closing(Browser(_trust(config), wake))) if config.discover else None
             above = self._known_edges if config.discover or config.other_edges else config.upstream
-            provision = provide(config, config.tier, tier.model_memory_bytes, context, above, tier.provider_order, config.origin)
+            provision = provide(
+                config,
+                config.tier,
+                tier.model_memory_bytes,
+                context,
+                above,
+                tier.provider_order,
+                config.origin,
+                tier.threads_on(usable_cores()),
+            )
             self._engines = provision.engines
             self.machine = build_machine(config, _equipment(config, provision, fallback, policies))
             self._permissions = Permissions(config.tier, {file.sha256 for file in provision.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
-            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake)))
+            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, self.machine.node.identity.cores)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._model_loader = stack.enter_context(closing(ModelLoader(self._engines, provision.store, wake)))
             self._policy_loader = stack.enter_context(closing(PolicyLoader(policies, provision.models, wake)))
@@ -233,7 +242,7 @@ class NodeLoop:
                 if isinstance(event, events.Received):
                     self._links.received(event)
                 self._handle(event)
-                self._take(self._worker.done)  # between messages too, so that the worker does not idle
+                self._take(self._worker.done)  # between messages too, so that no worker idles
 
     def _take(self, done: deque[ThreadEvent]) -> None:
         """Handle the results of a thread."""
@@ -328,21 +337,6 @@ def peak_memory_bytes() -> int:
     return 0
 
 
-@contextmanager
-def stopping_on_signals(node: NodeLoop) -> Iterator[None]:
-    """Stop the node on SIGTERM and SIGINT."""
-
-    def stop(number: int, frame: FrameType | None) -> None:
-        node.stop()
-
-    previous = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-
 def run_node(
     config: NodeConfig,
     fallback: Fallback | None = None,
@@ -350,13 +344,17 @@ def run_node(
     http: str = "",
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
+    on_ready: Callable[[str, Sequence[str]], None] | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
     `on_status`, `on_outcome` and `policies` as in NodeLoop. `http`: address of its status pages, which the ready line tells.
+    `on_ready` gets its address and the names of its models before that line.
     """
     require_posix()
-    with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node):
+    with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node.stop):
+        if on_ready is not None:
+            on_ready(node.address, node.machine.node.models.names)
         ready = {
             "ready": True,
             "name": config.name,

@@ -67,8 +67,9 @@ def provide(
     upstream: str | Callable[[], Sequence[str]],
     providers: tuple[str, ...] = (CPU,),
     origin: str = "",
+    max_threads: int = 1,
 ) -> Provision:
-    """Get the manifests, and load all models if `preload` is set. Blocks until that is done. `providers` as in Engine.
+    """Get the manifests, and load all models if `preload` is set. Blocks until that is done. `providers` and `max_threads` as in Engine.
 
     `upstream`: the node above, or edges as in `edge_with`. `origin` as in NodeConfig.
     Raises UnknownModel, PeerLost, WrongContent and NotStored like `fetch_manifest`; InvalidConfig if models must be fetched without a
@@ -83,7 +84,9 @@ def provide(
         if not upstream:
             raise InvalidConfig(f"cannot fetch {', '.join(to_fetch)} without a node above: set model_dirs or upstream")
         found |= _Fetcher(to_fetch, store, origin, tier if preload else None).fetch_or_recall(context, upstream)
-    engines = {name: Engine(StoredModel(manifest, store), providers=providers) for name, (manifest, _) in found.items()}
+    engines = {
+        name: Engine(StoredModel(manifest, store), providers=providers, max_threads=max_threads) for name, (manifest, _) in found.items()
+    }
     model_memory = ModelMemory([manifest for manifest, _ in found.values()], memory_bytes)
     if preload:
         for engine in engines.values():
@@ -188,3 +191,4 @@ def _load_all(engine: Engine, tier: Tier, model_memory: ModelMemory) -> None:
         )
     for segment in segments:
         engine.load(segment.variant, segment.start, segment.stop, segment.exit)
+    engine.free_file_contents()

@@ -119,7 +119,9 @@ class ServerMachine:
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
             return [self._failure(Failed(task, "bad_input", str(exc)))]
-        node.down.count_work(task.sender, node.scheduler.paced_s(work.decision, at_s))
+        if (no_room := node.pipeline.no_room(task.payload)) is not None:
+            return [self._failure(Failed(task, "overload", no_room))]
+        node.down.count_work(task.sender, node.scheduler.load_s(work.decision, at_s))
         if node.identity.tier == "edge":
             node.counters["from_neighbours"] += task.handed_over
         node.pipeline.accept(task)

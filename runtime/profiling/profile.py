@@ -18,6 +18,7 @@ from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Tier
+from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
 # Loading of model segments, for nodes that do not have all models in memory.
@@ -230,6 +231,24 @@ class Overheads(msgspec.Struct, frozen=True, kw_only=True):
     """Additional overhead for a request that reaches the cloud."""
 
 
+class Cores(msgspec.Struct, frozen=True):
+    """The cores of a tier."""
+
+    number: int = 1
+    """Requests that it computes at the same time."""
+    speedup: float = 1.0
+    """Gain of a request that is alone, and has several threads. Times are those of such requests. Others take this many times as long."""
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.speedup <= self.number <= 1024:
+            raise InvalidProfile(f"expected 1 <= speedup <= number of cores <= 1024, got {self.speedup} and {self.number}")
+
+    @property
+    def load_factor(self) -> float:
+        """Seconds by which a busy tier's backlog grows with each second of a request's time."""
+        return self.speedup / self.number
+
+
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
     """One tier's node during the measurement."""
 
@@ -241,11 +260,15 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the node. This and the next two are empty if they are unknown."""
     host: str = ""
     processor: str = ""
+    cores: Cores = Cores()
 
     def describe(self) -> str:
         """The machine in words."""
         where = f" on {self.host} ({self.processor})" if self.host else ""
-        return f"{self.full_model_s * 1e3:.1f} ms for the full model{', EMULATED' if self.emulated else ''}{where}"
+        at_once = (
+            f", or {self.full_model_s * self.cores.speedup * 1e3:.1f} ms for {self.cores.number} at once" if self.cores.number > 1 else ""
+        )
+        return f"{self.full_model_s * 1e3:.1f} ms for the full model{at_once}{', EMULATED' if self.emulated else ''}{where}"
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
@@ -323,6 +346,13 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             edge_lookup_s=self.edge_lookup_s * edge,
             edge_lookup_s_per_byte=self.edge_lookup_s_per_byte * edge,
         )
+
+    def cores(self, topology: Topology, tier: Tier) -> Cores:
+        """The cores of a tier: those that the topology gives it, or else those that were measured."""
+        config = topology.tier(tier)
+        measured = self.machines[tier].cores if tier in self.machines else Cores()
+        number = config.cores_on(measured.number)
+        return Cores(number, min(measured.speedup, config.threads_on(measured.number)))
 
     def check_runs_live(self) -> None:
         """Raise InvalidProfile if the model is only a table."""

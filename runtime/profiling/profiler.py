@@ -27,8 +27,9 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.messages import TIERS, LinkView, Result, Span, TensorSpec, Tier
 from drlctl.runtime.models.privacy.similarity import distance_correlation
+from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference, work_bytes
-from drlctl.runtime.profiling.profile import FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
+from drlctl.runtime.profiling.profile import Cores, FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
@@ -73,11 +74,13 @@ def measure_profile(
     memory_bytes: dict[str, int] = {}
     providers: dict[str, dict[str, tuple[str, ...]]] = {}
     machines: dict[str, Machine] = {}
+    thread_gains: dict[Tier, float] = {}
     with Context(insecure=insecure) as context:
         for index, tier in enumerate(TIERS):
             progress(f"timing {len(manifest.variants)} variants on the {tier}", index / 4)
             with Session(context, addresses[tier]) as session:
                 times[tier], stolen[tier] = least_disturbed(partial(_time_variants, session, manifest), max_attempts)
+                thread_gains[tier] = _thread_gain(session, manifest)
                 status = session.status()
                 memory_bytes[tier] = status.telemetry[0].memory_bytes
                 providers[tier] = status.providers
@@ -88,6 +91,7 @@ def measure_profile(
                 node=status.name,
                 host=status.host,
                 processor=status.processor,
+                cores=Cores(status.telemetry[0].cores),
             )
         with Session(context, addresses["device"]) as session:
             links = session.status().links
@@ -100,7 +104,7 @@ def measure_profile(
         for index, (variant, info) in enumerate(variants.items()):
             progress(f"codecs on {variant}: {', '.join(names)}", 0.8 + 0.2 * index / len(variants))
             variants[variant] = msgspec.structs.replace(info, codecs=profile_codecs(engine, model_dir, variant, info, names))
-    return Profile(
+    profile = Profile(
         model=manifest.model,
         model_version=manifest.version,
         scenario=scenario,
@@ -120,6 +124,31 @@ def measure_profile(
         machines=machines,
         host_steal=max((share for share in stolen.values() if share is not None), default=None),
     )
+    return with_threads(profile, thread_gains)
+
+
+def with_threads(profile: Profile, gains: Mapping[Tier, float]) -> Profile:
+    """A profile of single threads -> that of requests that are alone.  `gains`: how many times faster the stages then are on each tier.
+
+    Decoding a file does not get faster.  All times of a tier shrink by the one factor that is right for a request with the full model.
+    """
+    machines = dict(profile.machines)
+    for tier, gain in gains.items():
+        machine = machines[tier]
+        fixed_s, per_byte_s = profile.files.decode_s[tier] if profile.files is not None else (0.0, 0.0)
+        decode_s = fixed_s + per_byte_s * profile.input_bytes
+        speedup = (decode_s + machine.full_model_s) / (decode_s + machine.full_model_s / gain) if gain > 1 else 1.0
+        machines[tier] = msgspec.structs.replace(machine, cores=Cores(machine.cores.number, min(speedup, machine.cores.number)))
+    return msgspec.structs.replace(profile, machines=machines).slowed({tier: 1 / one.cores.speedup for tier, one in machines.items()})
+
+
+def _thread_gain(session: Session, manifest: Manifest) -> float:
+    """The time of the full model with one thread, divided by that with the node's threads; 1 if it has none."""
+    full = device_only(manifest)
+    measure = partial(session.measure, manifest.model, full.variant, 0, manifest.num_stages, full.exit)
+    if measure(1, threaded=True).num_threads == 1:
+        return 1.0
+    return statistics.median(measure(REPEATS).tier_s) / statistics.median(measure(REPEATS, threaded=True).tier_s)
 
 
 def _time_variants(session: Session, manifest: Manifest) -> VariantTimes:

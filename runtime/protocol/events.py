@@ -65,6 +65,7 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the host took longer than the emulated tier would have. Of a batch, only the first row says so."""
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
+    worker: int = 0
 
 
 class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +83,8 @@ class MeasuredRun(msgspec.Struct, frozen=True, kw_only=True):
     host_s: tuple[float, ...]
     at_s: float
     error: str = ""
+    num_threads: int = 1
+    worker: int = 0
 
 
 class Inspected(msgspec.Struct, frozen=True, kw_only=True):
@@ -303,6 +306,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """Codec for the tensors of cut `stop`. Logits are never encoded."""
     slowdown: float
     """On emulated tiers more than 1: multiple of the reference time that the job takes."""
+    worker: int = 0
+    """Index of the worker that computes it."""
+    is_alone: bool = True
+    """False if other jobs need the node's other cores. It then has one thread."""
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True):
@@ -343,6 +350,8 @@ class RunMeasure(msgspec.Struct, frozen=True, kw_only=True):
     exit: int | None
     repeats: int
     pace_s: float
+    threaded: bool = False
+    worker: int = 0
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -27,7 +28,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """For its status only."""
     has_fixed_times: bool = False
     """Whether computations take the expected time, because the tier is emulated or simulated."""
+    cores: int = 1
+    """Number of workers, each of which computes one job at a time."""
     max_waiting: int
+    max_input_bytes: float = math.inf
     tenancy: TenancyConfig = ONE_TENANT
     max_similarity: float = 1.0
     """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""

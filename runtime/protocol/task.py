@@ -71,6 +71,8 @@ class Task:
     handed_over: bool = False
     """Whether it came from a neighbour. It is then not offloaded again."""
     payload: Payload = NO_PAYLOAD
+    input_bytes: int = 0
+    """Size of the payload with which it arrived."""
     decision: Decision | None = None
     """None on a device before the decision."""
     state: State = "ready"
@@ -93,6 +95,8 @@ class Task:
     ready_at_s: float = 0.0
     """When it was ready to be computed here: after its arrival, decision, inspection and loading."""
     started_at_s: float = 0.0
+    worker: int = 0
+    """The worker on which it started."""
     rows: int = 1
     """Size of the batch that started."""
     computed_at_s: float = 0.0

@@ -140,10 +140,25 @@ class Session:
         self.send(StatusQuery(request_id=request_id), timeout_s=timeout_s)
         return self._of_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
 
-    def measure(self, model: str, variant: str, start: int, stop: int, exit: int | None, repeats: int, timeout_s: float = 60.0) -> Measured:
+    def measure(
+        self,
+        model: str,
+        variant: str,
+        start: int,
+        stop: int,
+        exit: int | None,
+        repeats: int,
+        timeout_s: float = 60.0,
+        *,
+        threaded: bool = False,
+    ) -> Measured:
         """Measure the time of a segment on the node. Raises InvalidInput if it does not exist, PeerLost without an answer."""
         request_id = next(self._ids)
-        self.send(Measure(request_id=request_id, model=model, variant=variant, start=start, stop=stop, exit=exit, repeats=repeats))
+        self.send(
+            Measure(
+                request_id=request_id, model=model, variant=variant, start=start, stop=stop, exit=exit, repeats=repeats, threaded=threaded
+            )
+        )
         answer = self.answer(request_id, timeout_s)
         if isinstance(answer, Failure):
             raise InvalidInput(f"{self.address}: {answer.message}")

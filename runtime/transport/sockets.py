@@ -112,6 +112,15 @@ def is_wildcard(address: str) -> bool:
     return host_of(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
 
+def from_this_host(address: str) -> str:
+    """The address at which a process of the same host reaches one that listens on `address`."""
+    if not address.startswith("tcp://") or not is_wildcard(address):
+        return address
+    place, key = split_address(address)
+    loopback = f"tcp://{'[::1]' if ':' in host_of(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
+    return with_key(loopback, key) if key else loopback
+
+
 def find_keys(keys: Path | None, insecure: bool, *addresses: str) -> Path | None:
     """The folder of the keyring with which to listen; None for none.
 
@@ -153,11 +162,11 @@ class Context:
         self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 
-    def router(self, address: str = "tcp://127.0.0.1:*") -> Router:
-        """A bound socket that serves many peers."""
+    def router(self, address: str = "tcp://127.0.0.1:*", max_part_bytes: int = PART_BYTES) -> Router:
+        """A bound socket that serves many peers. `max_part_bytes`: more for other programs, which do not send frames in parts."""
         if self.keyring is None and not is_local(address):
             log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
-        return Router(self._context, address, self.keyring)
+        return Router(self._context, address, self.keyring, max_part_bytes)
 
     def dealer(self, address: str, *, is_watched: bool = False) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
@@ -187,7 +196,9 @@ class Context:
 class Router:
     """A socket that serves peers, identified by opaque ids. Raises InvalidConfig for an invalid address, or one in use."""
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None) -> None:
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None, max_part_bytes: int = PART_BYTES
+    ) -> None:
         address = split_address(address)[0]
         self._gatekeeper = None
         self.sender: Holder | None = None
@@ -196,6 +207,7 @@ class Router:
             self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+            self._socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes + CURVE_BYTES)
             self._socket.setsockopt(zmq.IPV6, ":" in host_of(address))
             if keyring is not None:
                 self._gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))

@@ -150,12 +150,12 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
 
 def _with_machines(profile: Profile, topology: Topology, full_reference_s: float) -> Profile:
     """The profile with the speeds of the tiers, and the names of links that are not emulated."""
-    seconds = {tier: topology.tier(tier).full_model_s_for(full_reference_s) for tier in TIERS}
+    seconds: dict[str, float] = {tier: topology.tier(tier).full_model_s_for(full_reference_s) for tier in TIERS}
     return msgspec.structs.replace(
         profile,
         machines={
-            tier: msgspec.structs.replace(profile.machines[tier], full_model_s=full_s, emulated=full_s > full_reference_s)
-            for tier, full_s in seconds.items()
+            tier: msgspec.structs.replace(one, full_model_s=seconds[tier] / one.cores.speedup, emulated=seconds[tier] > full_reference_s)
+            for tier, one in profile.machines.items()
         },
         host_full_model_s=full_reference_s,
         real_links=tuple(link for link in ("uplink", "wan") if not getattr(topology, link).emulated),

@@ -80,8 +80,8 @@ def _is_late_above(world: World, request: SimulatedRequest) -> bool:
     for number in range(env.first_open, env.num_arrived):
         other = request_of(world, number)
         if follows_decision(other):
-            edge_s += other.demand.work_s[EDGE]
-            cloud_s += other.demand.work_s[CLOUD]
+            edge_s += other.demand.work_s[EDGE] / env.workers[EDGE].cores
+            cloud_s += other.demand.work_s[CLOUD] / env.workers[CLOUD].cores
     work_s = request.demand.work_s
     needed_s = work_s[DEVICE] + hops.remainder_s(world, DEVICE, request)
     slack_s = request.expires_at_s[DEVICE] - env.now_s - needed_s
@@ -175,9 +175,7 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
 def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:
     """The request has its outcome. A computation that goes on counts until now."""
     env = world.env
-    worker = env.workers[DEVICE]
-    if worker.request == request.number:
-        request.busy_s += env.now_s - worker.started_at_s
+    request.busy_s += workers.running_s(world, DEVICE, request.number)
     request.joules += env.constants.computing_watts * request.busy_s
     request.is_open = request.is_held[UPLINK] = False
     request.is_answered = is_answered

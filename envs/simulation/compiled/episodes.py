@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.setup import Setup
-from drlctl.envs.simulation.compiled.state import Direction, Environment, Hop, LocalSteps, records
+from drlctl.envs.simulation.compiled.state import Direction, Environment, Hop, LocalSteps, TierWorkers, records
 from drlctl.envs.simulation.start import first_pings_s, time_zero_s
 from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import draw_background, draw_requests
@@ -60,7 +60,8 @@ class Pool:
             for (name, link, overhead_s), ping_s in zip(links, first_pings_s(topology, seed), strict=False)
         ]
         constants = self._setup.constants
-        return Environment(constants, zero_s, hops, LocalSteps(down=hops[0].down), retries=constants.max_in_flight)
+        workers = [TierWorkers(cores.number, cores.speedup) for cores in self._setup.cores]
+        return Environment(constants, zero_s, hops, LocalSteps(down=hops[0].down), workers, retries=constants.max_in_flight)
 
     def _direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
         trace, rates = draw_rates(link.rate if direction == "up" else link.down_rate, seed, name, direction, zero_s)

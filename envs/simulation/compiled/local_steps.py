@@ -17,9 +17,8 @@ from drlctl.envs.simulation.compiled.state import AGGREGATION, DEVICE, NO_REQUES
 
 def on_weights(env: Environment) -> None:
     """Begin a round."""
-    busy_until_s = env.workers[DEVICE].done_at_s
     env.steps.has_begun = True
-    workers.resume_steps(env, env.steps.work_s, busy_until_s if busy_until_s < math.inf else env.now_s)
+    workers.resume_steps(env, env.steps.work_s, max(env.workers[DEVICE].idle_at_s, env.now_s))
 
 
 def on_steps_done(world: World) -> None:

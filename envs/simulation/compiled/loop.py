@@ -10,7 +10,7 @@ from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, servers, state, workers
 from drlctl.envs.simulation.compiled.events import request_of, schedule, take_event
-from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, UPLINK, WAN, Demand, ScheduledEvent, World, Worlds
+from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, UPLINK, WAN, Demand, ScheduledEvent, TierWorkers, World, Worlds
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
@@ -129,7 +129,7 @@ def _fork(world: World, fork: World, fork_envs: Any, index: int, num_decided: in
     for place in range(1, env.num_events + 1):
         fork.events[place] = world.events[place]
     for tier in range(len(env.workers)):
-        for turn in range(env.workers[tier].first, env.workers[tier].first + env.workers[tier].num_waiting):
+        for turn in _turns(env.workers[tier]):
             place = turn & (len(world.jobs[tier]) - 1)
             fork.jobs[tier][place] = world.jobs[tier][place]
     for hop in range(len(env.hops)):
@@ -174,10 +174,19 @@ def _run(world: World, arrival_s: float) -> int:
 def _reasons_to_stop(world: World) -> int:
     """The loss of a node may cause an event or a job for each of its requests. Each of the edge's has an event already."""
     env = world.env
-    most_waiting = max(env.workers[0].num_waiting + env.num_open, env.workers[1].num_waiting, env.workers[2].num_waiting)
+    most_jobs = max(_num_jobs(env.workers[0]) + env.num_open, _num_jobs(env.workers[1]), _num_jobs(env.workers[2]))
     reasons = MORE_EVENTS if 2 * env.num_events + 8 > len(world.events) else 0
-    reasons |= MORE_JOBS if most_waiting >= len(world.jobs[0]) else 0
+    reasons |= MORE_JOBS if most_jobs >= len(world.jobs[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
+
+
+def _num_jobs(tier: TierWorkers) -> int:
+    return tier.num_running + tier.num_waiting
+
+
+def _turns(tier: TierWorkers) -> range:
+    """The places of a tier's jobs in its ring."""
+    return range(tier.first - tier.num_running, tier.first + tier.num_waiting)
 
 
 def _next(world: World) -> tuple[int, float]:
@@ -247,10 +256,7 @@ def _on_answer(world: World, index: int, number: int, kind: int) -> None:
 
 
 def _on_worker_done(world: World, tier: int) -> None:
-    worker = world.env.workers[tier]
-    number = worker.request
-    took_s = worker.done_at_s - worker.started_at_s
-    workers.start_next(world, tier)
+    number, took_s = workers.finish_job(world, tier)
     if number == NO_REQUEST:
         return
     request = request_of(world, number)
@@ -280,11 +286,8 @@ def _free_requests(world: World) -> None:
     for place in range(1, env.num_events + 1):
         first = _earlier(first, world.events[place].request)
     for tier in range(len(env.workers)):
-        worker = env.workers[tier]
-        jobs = world.jobs[tier]
-        first = _earlier(first, worker.request)
-        for turn in range(worker.first, worker.first + worker.num_waiting):
-            first = _earlier(first, jobs[turn & (len(jobs) - 1)].request)
+        for turn in _turns(env.workers[tier]):
+            first = _earlier(first, workers.job_at(world, tier, turn).request)
     env.first_kept = first
 
 

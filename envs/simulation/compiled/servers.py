@@ -50,7 +50,7 @@ def on_background(world: World) -> None:
     """A request of another user has arrived at the edge."""
     env = world.env
     env.next_background += 1
-    env.offered_s += env.constants.background_s
+    env.offered_s += env.constants.background_s / env.workers[EDGE].cores
     workers.offer_job(world, EDGE, NO_REQUEST, env.constants.background_s, env.now_s + BACKGROUND_BUDGET_S)
 
 

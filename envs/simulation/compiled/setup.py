@@ -19,6 +19,7 @@ from drlctl.envs.simulation.compiled.state import Constants, Demand, dtype_of
 from drlctl.envs.simulation.manifests import tier_manifests
 from drlctl.envs.simulation.variation import background_job_s
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.hedging import backup_decisions, device_only
 from drlctl.runtime.profiling.profile import Profile
 
@@ -33,6 +34,7 @@ class Setup:
         self.scenario = scenario
         self.profile = profile
         self.num_actions = cost_model.num_decisions
+        self.cores = [profile.cores(scenario.topology, tier) for tier in TIERS]
         self.job = training_job(scenario, profile)
         manifest = tier_manifests(profile, split)["device"]
         self.backups = backup_decisions(manifest)

@@ -61,7 +61,7 @@ class Demand:
     top: int
     """The tier that answers."""
     has_job: Annotated[list[bool], 3]
-    """Whether the tier's worker computes or encodes."""
+    """Whether a worker of the tier computes or encodes."""
     has_stages: Annotated[list[bool], 3]
     work_s: Annotated[list[float], 3]
     sent_bytes: Annotated[list[float], 2]
@@ -99,23 +99,29 @@ class SimulatedRequest:
 
 @dataclass(slots=True)
 class QueuedJob:
-    """A computation that waits."""
+    """A computation that waits or runs."""
 
     request: int
     work_s: float
+    """If it is alone on its tier."""
+    started_at_s: float
+    done_at_s: float
 
 
 @dataclass(slots=True)
-class TierWorker:
-    """The worker of a tier. Its queue is a ring in `World.jobs`."""
+class TierWorkers:
+    """The workers of a tier. Its jobs are a ring in `World.jobs`: those that run are before `first`, and those that wait from there on."""
 
+    cores: int
+    speedup: float
     first: int = 0
+    num_running: int = 0
     num_waiting: int = 0
     waiting_s: float = 0.0
-    request: int = NO_REQUEST
-    """Of the running job."""
-    started_at_s: float = 0.0
     done_at_s: float = math.inf
+    """When the next job ends."""
+    idle_at_s: float = 0.0
+    """When the last of the started jobs ends."""
 
 
 @dataclass(slots=True)
@@ -227,7 +233,7 @@ class Environment:
     zero_s: float
     hops: Annotated[list[Hop], 2]
     steps: LocalSteps
-    workers: Annotated[list[TierWorker], 3] = field(default_factory=lambda: [TierWorker(), TierWorker(), TierWorker()])
+    workers: Annotated[list[TierWorkers], 3]
     now_s: float = 0.0
     num_events: int = 0
     num_scheduled: int = 0

@@ -49,7 +49,8 @@ class SimulationConstants:
         self.loading = profile.needed_loading() if any(map(scenario.topology.loads_late, TIERS)) else None
         self.payloads = SimulatedPayloads(profile, manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
-        self.workers = {tier: Worker(profile, tier, split, self.payloads, self.answers) for tier in TIERS}
+        self.cores = {tier: profile.cores(scenario.topology, tier) for tier in TIERS}
+        self.workers = {tier: Worker(profile, tier, split, self.payloads, self.answers, self.cores[tier].speedup) for tier in TIERS}
         self._difficulty = self._predict_difficulty()
         self.inspectors = {tier: SimulatedInspector(profile, tier, self.difficulty_of) for tier in TIERS}
         self.difficulty = {profile.model: difficulty_predictor(profile)} if self._difficulty else {}

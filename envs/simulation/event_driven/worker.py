@@ -75,9 +75,12 @@ class KnownAnswers:
 
 
 class Worker:
-    """The worker of one tier."""
+    """The workers of one tier.  `speedup` as in Cores."""
 
-    def __init__(self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers) -> None:
+    def __init__(
+        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers, speedup: float = 1.0
+    ) -> None:
+        self._speedup = speedup
         self._profile = profile
         self._tier = tier
         self._payloads = payloads
@@ -90,7 +93,9 @@ class Worker:
         """The result of a run that starts at `started_at_s`."""
         cost = self._cost(run)
         codec_s = cost.codec_s + self._payloads.decode_s(run.payload, self._tier)
-        return self._computed(run, cost, started_at_s, started_at_s + cost.stages_s + codec_s, codec_s, int(run.start < run.stop))
+        slower = 1.0 if run.is_alone else self._speedup
+        end_s = started_at_s + slower * cost.stages_s + slower * codec_s
+        return self._computed(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
 
     def compute_batch(self, job: RunBatch, started_at_s: float) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
@@ -99,7 +104,9 @@ class Worker:
         """
         costs = [self._cost(row) for row in job.rows]
         codec_s = sum(cost.codec_s + self._payloads.decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True))
-        end_s = started_at_s + affine_batch_s(costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
+        slower = 1.0 if job.rows[0].is_alone else self._speedup
+        codec_s *= slower
+        end_s = started_at_s + affine_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
         rows = tuple(
             self._computed(row, cost, started_at_s, end_s, codec_s, len(job.rows)) for row, cost in zip(job.rows, costs, strict=True)
         )
@@ -126,6 +133,7 @@ class Worker:
             at_s=end_s,
             codec_s=codec_s,
             batch=batch,
+            worker=run.worker,
         )
 
     def _cost(self, run: Run) -> RunCost:

@@ -22,13 +22,14 @@ from drlctl.runtime.extras import require
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.progress import Progress, between
+from drlctl.runtime.video import without_password
 
 TEACHING_END = 0.4
 """Share of training in the progress."""
 
 
 def run_video(
-    folder: Path,
+    source: Path | str,
     scenario: Scenario,
     policy: Reprofiling,
     *,
@@ -39,12 +40,12 @@ def run_video(
     run_name: str | None = None,
     progress: Progress,
 ) -> RunFolder:
-    """Train on the first half of a folder's frames, then run every strategy on the second half through the scenario's nodes.
+    """Train on the first half of the source's frames, then run every strategy on the second half through the scenario's nodes.
 
-    Only the tiers and links of the scenario are used.  Writes video.json into a run folder.  Raises InvalidDataset for a folder without
+    Only the tiers and links of the scenario are used.  Writes video.json into a run folder.  Raises InvalidDataset for a source without
     enough frames, InvalidInput if nothing moves in them, MissingExtra without the extra `train`, SystemFailure if a node does not start.
     """
-    frames = load_frames(folder, CELL)
+    frames = load_frames(source, CELL)
     require("train")
     from drlctl.experiments.studies.video.teaching import teach
 
@@ -60,7 +61,7 @@ def run_video(
     golden = streams[0].reports
     moving = moving_pixels(frames[half:], background(frames[:half]))
     results = VideoRun(
-        folder=str(folder),
+        folder=without_password(str(source)),
         num_teaching=half,
         num_played=len(frames) - half,
         grid=application.grid,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
+
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Status, Submit, client_of
@@ -37,6 +39,8 @@ class Intake:
             return "peer_lost", "the device is stopping"
         if len(self._node.pipeline.tasks) >= self._max_in_flight:
             return "overload", f"{self._max_in_flight} requests are in flight"
+        if (no_room := self._node.pipeline.no_room(payload)) is not None:
+            return "overload", no_room
         if not self._has_room(submit.tenant):
             self._node.counters["refused_tenant_full"] += 1
             return "overload", f"tenant {submit.tenant!r} has its share of requests in flight already"
@@ -85,11 +89,15 @@ class Intake:
             fresh=submit.fresh,
         )
         self._node.pipeline.accept(task)
+        manifest = self._node.models.find(submit.model)
+        is_file = manifest.is_file(event.payload.specs)
         return DeviceRequest(
             task=task,
             submit=submit,
             input=event.payload if submit.decision is None else NO_PAYLOAD,
-            file_bytes=len(event.payload.frames[0]) if self._node.models.find(submit.model).is_file(event.payload.specs) else 0,
+            file_bytes=task.input_bytes if is_file else 0,
+            tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
+            has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
             max_similarity=self._max_similarity(submit),
             stream=StreamName(client_of(request_id), submit.tenant, submit.model, submit.stream) if submit.stream else None,
         )
@@ -108,16 +116,17 @@ class Intake:
         if self.streams is None or request.stream is None or event.thumbnail is None:
             return None
         request.filter_result = self.streams.check(request.stream, event.thumbnail, request.task.arrived_at_s)
-        if not request.filter_result.skip:
+        last = self.streams.answer(request.stream)
+        if not request.filter_result.skip or last is None or (request.submit.with_output and not last.outputs.frames):
             return None
         request.task.reused = "filter-unchanged"
         request.task.reused_at = "device"
         self._node.pipeline.remove(request.task)
-        return self.streams.answer(request.stream)
+        return last
 
-    def answered(self, request: DeviceRequest, answer: ExitAnswer) -> None:
-        """Keep a frame's prediction for unchanged frames, but not that of a similar input, whose error would spread."""
+    def answered(self, request: DeviceRequest, answer: ExitAnswer, outputs: Payload) -> None:
+        """Keep a frame's answer for unchanged frames, but not that of a similar input, whose error would spread."""
         if self.streams is None or request.stream is None or request.filter_result is None:
             return
-        if answer.prediction is not None and request.task.reused != "cache-similar":
-            self.streams.processed(request.stream, request.filter_result, answer)
+        if (answer.prediction is not None or outputs.frames) and request.task.reused != "cache-similar":
+            self.streams.processed(request.stream, request.filter_result, msgspec.structs.replace(answer, outputs=outputs))

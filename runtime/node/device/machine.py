@@ -225,7 +225,9 @@ class DeviceMachine:
         request = self.requests[task.request_id]
         request.difficulty = event.difficulty
         last = self.intake.skip(request, event)
-        return self._decide(request, event.at_s) if last is None else [self._answer(request, "ok", "", event.at_s, last)]
+        if last is None:
+            return self._decide(request, event.at_s)
+        return [self._answer(request, "ok", "", event.at_s, last, last.outputs if request.submit.with_output else NO_PAYLOAD)]
 
     def _decide(self, request: DeviceRequest, at_s: float) -> Effects:
         """Get a decision. The request continues in `_carry_out`: at once, or when a controller has answered."""
@@ -291,11 +293,14 @@ class DeviceMachine:
                 return []
             self.outcomes.backup_ended(request, request.overdue, at_s)
             request = request.overdue
+        if answer is None and request.has_own_floats:
+            return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s)]
         if answer is None:
             return [self._answer(request, "internal", "the exit's answer has the wrong size or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
-        self.intake.answered(request, answer)
-        return [self._answer(request, "ok", "", at_s, answer, finished.logits if request.submit.with_output else NO_PAYLOAD)]
+        outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
+        self.intake.answered(request, answer, outputs)
+        return [self._answer(request, "ok", "", at_s, answer, outputs)]
 
     def _answer(
         self,

@@ -81,6 +81,7 @@ class Observer:
             radio_idle_s=self._radio.idle_s(at_s),
             trends=next_trends(self.trends, gap_s, uplink.rate_bytes_per_s, nodes[1].backlog_s, neighbours_load),
             file_bytes=request.file_bytes,
+            tensor_bytes=request.tensor_bytes,
             max_similarity=request.max_similarity,
             difficulty=request.difficulty,
             job=job,
@@ -148,9 +149,9 @@ class Observer:
         left_s = request.task.expires_at_s - at_s
         lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         wait_s = 0.0
-        for index, own_s in enumerate(computing_s):
+        for index, (own_s, cores) in enumerate(zip(computing_s, up.cores, strict=False)):
             if own_s:
-                earlier_s = sum(other.above_s[index] for other in self._requests.values() if other.above_s)
+                earlier_s = sum(other.above_s[index] for other in self._requests.values() if other.above_s) / cores
                 before_s = needed_s - sum(computing_s[index:])  # until it is there, and for the last answer to come back
                 wait_s = max(wait_s, earlier_s - before_s - lag_s)
         request.above_s = tuple(computing_s)

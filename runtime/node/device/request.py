@@ -25,6 +25,10 @@ class DeviceRequest:
     """Kept if the device may decide the request again."""
     file_bytes: int = 0
     """Size of the input if it is a picture file; 0 if it is tensors."""
+    tensor_bytes: int = 0
+    """As in Observation."""
+    has_own_floats: bool = False
+    """Whether the input has floats for a user's network. Those are not checked, because NaN may stand for a missing value."""
     max_similarity: float = 1.0
     """As in Observation: the strictest of the limits of the device, the tenant and the request."""
     stream: StreamName | None = None

@@ -1,7 +1,7 @@
-"""The compute thread of a node, and the thread that delays messages on emulated links.
+"""The compute threads of a node, and the thread that delays messages on emulated links.
 
-Both put their results into a deque and wake the poll loop. Neither uses a socket. The poll loop itself computes jobs that take less
-time than passing them to the thread would be worth (`ComputeWorker.is_quick`).
+They put their results into a deque and wake the poll loop. None uses a socket. The poll loop itself computes jobs that take less
+time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
 """
 
 from __future__ import annotations
@@ -10,19 +10,21 @@ import heapq
 import itertools
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
 
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, SystemFailure
-from drlctl.runtime.host.durations import ShortestDurations, SmoothedDurations
+from drlctl.runtime.host.durations import BusyTime, ShortestDurations, SmoothedDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.messages import client_of
+from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
 from drlctl.runtime.protocol.queue.measurements import MEASURING_S
@@ -36,6 +38,8 @@ WARM_UP_S = 5e-3
 QUICK_S = 2e-3
 """Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
 2 ms delays a heartbeat by less than a link's jitter."""
+QUICK_BESIDE_OTHERS_S = 5e-4
+"""The same while other jobs run or wait. Longer ones go to the threads, so that they use several cores."""
 
 
 Job = Run | RunBatch | RunMeasure
@@ -53,18 +57,30 @@ class _Decoding(NamedTuple):
 NOT_DECODED = _Decoding(0.0, 0.0)
 
 
-class ComputeWorker(JobThread[Job, Done]):
-    """Computes segments one after another in its own thread. On emulated tiers it waits until the tier would be done."""
+class ComputeWorker:
+    """Computes segments in `num_workers` threads, which share the engines. On emulated tiers they wait until the tier would be done."""
 
-    def __init__(self, engines: Mapping[str, Engine], wake: Callable[[], None]) -> None:
-        super().__init__("compute", self.perform, wake)
+    def __init__(self, engines: Mapping[str, Engine], wake: Callable[[], None], num_workers: int = 1) -> None:
         self._engines = engines
         if any(engine.manifest.pictures for engine in engines.values()):
             load_formats()
+        self.done: deque[Done] = deque()
+        self._threads = [JobThread[Job, Done](f"compute-{worker}", self.perform, wake, self.done) for worker in range(num_workers)]
+        self._stopping = threading.Event()
         self._runs = SmoothedDurations()
         self._codecs = ShortestDurations()
-        self._busy_s = 0.0
-        self._began_at_s = 0.0
+        self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
+        self._busy = BusyTime()
+
+    def submit(self, job: Job) -> None:
+        """Pass a job to the thread of its worker. The result appears in `done`."""
+        self._threads[_first(job).worker].submit(job)
+
+    def close(self) -> None:
+        """Stop after the running jobs. Safe to call twice."""
+        self._stopping.set()
+        for thread in self._threads:
+            thread.close()
 
     def is_quick(self, job: Job) -> bool:
         """Whether the job should run on the caller's thread: by the duration of earlier runs.
@@ -73,15 +89,16 @@ class ComputeWorker(JobThread[Job, Done]):
         """
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         first = rows[0]
-        if not isinstance(first, Run) or first.slowdown > 1 or self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= QUICK_S:
+        if not isinstance(first, Run) or first.slowdown > 1:
+            return False
+        if self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
             return False
         info = self._engines[first.model].manifest.variants[first.variant]
         return not info.varying or all(isinstance(row, Run) and row.payload.specs == info.cuts[first.start] for row in rows)
 
     def perform(self, job: Job) -> Done:
         """Perform a job on the caller's thread."""
-        self._began_at_s = time.perf_counter()
-        try:
+        with self._busy:
             match job:
                 case Run():
                     return self.compute(job)
@@ -89,14 +106,10 @@ class ComputeWorker(JobThread[Job, Done]):
                     return self.compute_batch(job)
                 case RunMeasure():
                     return self._measure(job)
-        finally:
-            self._busy_s = self.busy_s()
-            self._began_at_s = 0.0
 
     def busy_s(self) -> float:
-        """Total duration of all jobs so far, the running one included. Safe to call from any thread."""
-        began_at_s = self._began_at_s
-        return self._busy_s + (time.perf_counter() - began_at_s if began_at_s else 0.0)
+        """Time so far in which at least one job ran. Safe to call from any thread."""
+        return self._busy.total_s()
 
     def compute(self, job: Run) -> Computed:
         """Decode, compute and encode on the caller's thread. On emulated tiers this takes the tier's time."""
@@ -114,6 +127,7 @@ class ComputeWorker(JobThread[Job, Done]):
                 at_s=at_s,
                 error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}",
                 bad_input=isinstance(exc, InvalidInput | MalformedMessage),
+                worker=job.worker,
             )
 
     def compute_batch(self, job: RunBatch) -> ComputedBatch:
@@ -152,6 +166,7 @@ class ComputeWorker(JobThread[Job, Done]):
                 codec_s=min(codec_s, finished_at_s - started_at_s),
                 overran=overran and row is first,
                 batch=len(rows) if row.start < row.stop else 0,
+                worker=row.worker,
             )
             for row, payload in zip(rows, payloads, strict=True)
         ]
@@ -161,15 +176,15 @@ class ComputeWorker(JobThread[Job, Done]):
     ) -> tuple[list[list[np.ndarray]], int | None, float]:
         """The outputs for each input of the job's segment, the exit that gave them, and the reference seconds of all."""
         engine = self._engines[job.model]
-        segment = (job.variant, job.start, job.stop, job.exit)
-        if len(inputs) > 1:
-            return (
-                engine.run_batch(*segment, inputs),
-                job.exit,
-                affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs)),
-            )
-        answer = run_segment(engine, *segment, job.early, inputs[0])
-        return [answer.tensors], answer.exit, answer.reference_s
+        threaded = engine.threaded(job.variant) if job.is_alone else None
+        if threaded is None:
+            return _run_on(engine, job, inputs, fixed_fraction)
+        choice = self._choices[_segment(job, len(inputs))]
+        is_threaded = choice.is_threaded()
+        started_at_s = time.perf_counter()
+        result = _run_on(threaded if is_threaded else engine, job, inputs, fixed_fraction)
+        choice.add(is_threaded, time.perf_counter() - started_at_s)
+        return result
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], _Decoding]:
         """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
@@ -193,19 +208,22 @@ class ComputeWorker(JobThread[Job, Done]):
         rest_s = until_s - time.perf_counter()
         if rest_s <= 0:
             return False
-        self.stopping.wait(rest_s)
+        self._stopping.wait(rest_s)
         return True
 
     def _measure(self, job: RunMeasure) -> MeasuredRun:
         tier_s: list[float] = []
         host_s: list[float] = []
         engine = self._engines[job.model]
+        if job.threaded:
+            engine = engine.threaded(job.variant) or engine
+        ended = partial(MeasuredRun, request_id=job.request_id, worker=job.worker, num_threads=engine.num_threads)
         try:
             inputs = random_inputs(engine.manifest.variants[job.variant], job.start, np.random.default_rng(0))
             began_s = time.perf_counter()
             warm_ups = 0
             while len(host_s) < job.repeats:
-                if self.stopping.is_set():
+                if self._stopping.is_set():
                     raise SystemFailure("the node is stopping")
                 start_s = time.perf_counter()
                 if host_s and start_s - began_s > MEASURING_S:
@@ -219,8 +237,8 @@ class ComputeWorker(JobThread[Job, Done]):
                 host_s.append(host_end_s - start_s)
                 tier_s.append(time.perf_counter() - start_s)
         except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this measurement only, not the node
-            return MeasuredRun(request_id=job.request_id, tier_s=(), host_s=(), at_s=time.perf_counter(), error=str(exc))
-        return MeasuredRun(request_id=job.request_id, tier_s=tuple(tier_s), host_s=tuple(host_s), at_s=time.perf_counter())
+            return ended(tier_s=(), host_s=(), at_s=time.perf_counter(), error=str(exc))
+        return ended(tier_s=tuple(tier_s), host_s=tuple(host_s), at_s=time.perf_counter())
 
 
 class DelayLine:
@@ -276,6 +294,21 @@ class DelayLine:
                     continue
                 self.released.append(heapq.heappop(self._heap)[2])
             self._wake()
+
+
+def _first(job: Job) -> Run | RunMeasure:
+    return job.rows[0] if isinstance(job, RunBatch) else job
+
+
+def _run_on(
+    engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float
+) -> tuple[list[list[np.ndarray]], int | None, float]:
+    segment = (job.variant, job.start, job.stop, job.exit)
+    if len(inputs) > 1:
+        reference_s = affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs))
+        return engine.run_batch(*segment, inputs), job.exit, reference_s
+    answer = run_segment(engine, *segment, job.early, inputs[0])
+    return [answer.tensors], answer.exit, answer.reference_s
 
 
 def _segment(job: Run, num_rows: int) -> tuple[object, ...]:

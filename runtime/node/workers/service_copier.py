@@ -12,6 +12,7 @@ from drlctl.runtime.artifacts.segments import all_segments, files_of
 from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.errors import DrlctlError, InvalidModel, MalformedMessage, PeerLost
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.inference.cache.pages import read_page
 from drlctl.runtime.inference.engine import Engine
@@ -74,7 +75,8 @@ class ServiceCopier(JobThread[CopyService, Copied]):
         segments = all_segments(manifest, "edge")
         missing = {one.sha256: one.num_bytes for segment in segments for one in files_of(manifest, segment) if not store.has(one.sha256)}
         fetch_segments(session, manifest, segments, store)
-        engine = known or Engine(StoredModel(manifest, store), providers=self._tier.provider_order)
+        max_threads = self._tier.threads_on(usable_cores())
+        engine = known or Engine(StoredModel(manifest, store), providers=self._tier.provider_order, max_threads=max_threads)
         if self._provision.in_memory:
             engine.preload("edge")
         if manifest.pictures is not None:

@@ -303,6 +303,11 @@ class Connection:
         return (self.estimate.delay_s, *(link.delay_s for link in self._links))
 
     @property
+    def cores(self) -> list[int]:
+        """Reported cores of the node and of those above it."""
+        return [node.cores for node in self._nodes]
+
+    @property
     def backlogs_s(self) -> list[float]:
         """Reported backlog of the node and of those above it."""
         backlogs_s = [node.backlog_s for node in self._nodes]

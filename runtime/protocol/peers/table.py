@@ -134,7 +134,7 @@ class Peer:
         if not reports:
             return math.inf
         link = self.connection.link_views(at_s, self.connection.outstanding_bytes)[0]
-        wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self.unreported_s.values())
+        wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self.unreported_s.values()) / reports[0].cores
         return neighbour_finish_s(link, num_bytes(payload.frames) + HEADER_BYTES, wait_s, expected_s)
 
 

@@ -7,7 +7,7 @@ Jobs of one tenant start in order of arrival. Each tenant has a tag, the virtual
     the worker becomes idle   virtual time <- the largest tag
     next job                  of the tenant with the lowest tag; equal tags in order of arrival
 
-The worker never idles while a job waits.
+No worker idles while a job waits. The bounds below are those for one worker.
 
 Why a credit: requests come in bursts, even from a tenant whose average load is below its share. In the published algorithm
 (credit_s = 0), a tenant whose lane is empty for a moment loses the share that it has not used. Its next burst is served at the rate

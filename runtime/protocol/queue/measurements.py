@@ -58,6 +58,7 @@ class Measurements:
             exit=measure.exit,
             repeats=measure.repeats,
             pace_s=self._slowdown * reference_s if self._slowdown > 1 else 0.0,
+            threaded=measure.threaded,
         )
         self._asked_by[job.request_id] = client.peer
         segments = (segment_of(job),)
@@ -87,7 +88,9 @@ class Measurements:
         if event.error:
             return [self._refuse(peer, event.request_id, "internal", event.error)]
         tier_s, host_s = ([time_s for part in parts for time_s in getattr(part, name)] for name in ("tier_s", "host_s"))
-        answer = Measured(request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s))
+        answer = Measured(
+            request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s), num_threads=event.num_threads
+        )
         return [Send(target="down", peer=peer, message=answer)]
 
     @property
@@ -96,14 +99,14 @@ class Measurements:
         return set(map(segment_of, self._queued.values()))
 
     def refuse_waiting(self, client: int, message: str) -> list[Instruction]:
-        """Refuse the client's measurements that do not run yet. The running one is finished and answered."""
+        """Refuse the client's measurements that do not run yet. Running ones are finished and answered."""
         waiting = [request_id for request_id in self.waiting if client_of(request_id) == client]
         return [self._refuse(self._ended(request_id), request_id, "peer_lost", message) for request_id in waiting]
 
     @property
     def waiting(self) -> list[int]:
         """Node ids of the measurements that do not run yet."""
-        return [request_id for request_id in self._asked_by if request_id != self._scheduler.running_measurement]
+        return [request_id for request_id in self._asked_by if not self._scheduler.is_measuring(request_id)]
 
     def _ended(self, request_id: int) -> bytes:
         self._queued.pop(request_id, None)

@@ -1,9 +1,11 @@
-"""The scheduler of a node: queues the stages of requests and the measurements for its single worker."""
+"""The scheduler of a node: queues the stages of requests and the measurements for its workers."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -20,6 +22,15 @@ from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.task import Task
 
 
+class _Started(NamedTuple):
+    """A job that a worker computes."""
+
+    first: Run | RunMeasure
+    """The job, or the first row of its batch."""
+    segments: tuple[Segment, ...]
+    """Those that must stay in memory for it."""
+
+
 class Scheduler:
     """Turns decisions into jobs, and selects the job that starts next."""
 
@@ -28,13 +39,9 @@ class Scheduler:
         self._models = models
         self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
-        self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace)
-        self.running_segments: tuple[Segment, ...] = ()
-        """Segments that the worker is using, on nodes that load and unload models."""
-        self.running_measurement: int | None = None
-        """Id of the measurement that runs; None if none does."""
-        self._runs_stages = False
-        """Whether the running job does. The time of encoding alone has no expected duration, and tells nothing about the pace."""
+        self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
+        self._started: dict[int, _Started] = {}
+        """By worker."""
         self._sizes = PayloadSizes(models)
         self._above = list(zip(TIERS[TIERS.index(identity.tier) + 1 :], identity.slowdowns_above, strict=False))
         """The tiers above with their slowdowns, nearest first."""
@@ -83,7 +90,7 @@ class Scheduler:
 
     @property
     def may_start(self) -> bool:
-        """Whether the worker is idle and a job waits; else `start_next` starts nothing."""
+        """Whether a worker is idle and a job waits; else `start_next` starts nothing."""
         return self._queue.may_start
 
     def start_next(self, tasks: Mapping[int, Task], at_s: float) -> tuple[Run | RunBatch | RunMeasure | None, list[int]]:
@@ -93,30 +100,39 @@ class Scheduler:
         """
         dropped: list[int] = []
         while True:
+            worker = self._queue.idle_worker
             jobs, late = self._queue.start_next(at_s)
             dropped += [job.request_id for job in late if isinstance(job, Run) and _wanted(job, tasks)]
             if not jobs:
                 return None, dropped
             if isinstance(jobs[0], RunMeasure):
-                self.running_segments = (segment_of(jobs[0]),)
-                self.running_measurement = jobs[0].request_id
-                return jobs[0], dropped
+                self._started[worker] = _Started(jobs[0], (segment_of(jobs[0]),))
+                return msgspec.structs.replace(jobs[0], worker=worker), dropped
             rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
-            if rows:
-                self._runs_stages = rows[0].start < rows[0].stop
-                self.running_segments = tasks[rows[0].request_id].segments  # all rows of a batch have the same segment
-                return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
-            self._queue.finished()  # their requests have ended
+            if not rows:  # their requests have ended
+                self._queue.finished(worker)
+                continue
+            if self._identity.cores > 1 and (self._started or self._queue.num_waiting):
+                rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
+            self._started[worker] = _Started(rows[0], tasks[rows[0].request_id].segments)  # all rows of a batch have the same segment
+            return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
 
-    def finished(self, at_s: float) -> None:
-        """The running job is done."""
-        if self._queue.running is not None and self._runs_stages:
-            started_at_s, expected_s = self._queue.running
+    def finished(self, worker: int, at_s: float) -> None:
+        """The worker's job is done. The time of encoding alone has no expected duration, and tells nothing about the pace."""
+        started = self._started.pop(worker, None)
+        if started is not None and isinstance(started.first, Run) and started.first.start < started.first.stop:
+            started_at_s, expected_s = self._queue.running[worker]
             self.pace.add(at_s - started_at_s, expected_s, at_s)
-        self._queue.finished()
-        self._runs_stages = False
-        self.running_segments = ()
-        self.running_measurement = None
+        self._queue.finished(worker)
+
+    @property
+    def running_segments(self) -> set[Segment]:
+        """Segments that the workers are using, on nodes that load and unload models."""
+        return {segment for started in self._started.values() for segment in started.segments}
+
+    def is_measuring(self, request_id: int) -> bool:
+        """Whether the measurement with this id runs."""
+        return any(isinstance(job, RunMeasure) and job.request_id == request_id for job, _ in self._started.values())
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""
@@ -139,16 +155,16 @@ class Scheduler:
         return self._queue.num_waiting
 
     def backlog_s(self, at_s: float) -> float:
-        """Expected seconds until all accepted work is done."""
+        """Expected seconds until a job behind all others would start."""
         return self._queue.backlog_s(at_s)
 
     def queue(self, at_s: float) -> tuple[float, int]:
         """The backlog in seconds, and the number of waiting jobs without one that is about to start."""
         return self.backlog_s(at_s), self.num_waiting - self.may_start
 
-    def paced_s(self, decision: Decision, at_s: float) -> float:
-        """`expected_s` at the pace of the latest computations."""
-        return self.pace.expected(at_s) * self.expected_s(decision)
+    def load_s(self, decision: Decision, at_s: float) -> float:
+        """The seconds that a decision adds to the backlog of a busy node, at the pace of the latest computations."""
+        return self.pace.expected(at_s) * self.expected_s(decision) / self._identity.cores
 
     def expected_s(self, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""

@@ -4,7 +4,7 @@
     start_next --> drop jobs that are too late --> next tenant --> form a batch --> start it, or wait briefly for more jobs
 
 With one tenant and no batches it is a bounded first-come, first-served queue.
-It serves one worker, whose jobs cannot be interrupted.
+It serves one or more workers, whose jobs cannot be interrupted.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
 
 
 class TenantQueue:
-    """Queue of jobs for one worker. The owner passes started jobs to the worker, and calls `finished`.
+    """Queue of jobs for `num_workers` workers. The owner passes started jobs to the `idle_worker`, and calls `finished`.
 
     `batch_s` is required for batches of more than one job. Raises InvalidConfig without it.
     `pace` corrects expected durations; the owner measures it.
@@ -37,6 +37,7 @@ class TenantQueue:
         batching: BatchingConfig = NO_BATCHING,
         batch_s: BatchSeconds | None = None,
         pace: Pace | None = None,
+        num_workers: int = 1,
     ) -> None:
         if batching.max_batch > 1 and batch_s is None:
             raise InvalidConfig(f"max_batch is {batching.max_batch}: batches need batch_s, their expected duration")
@@ -52,7 +53,9 @@ class TenantQueue:
         lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
         self._fair = FairQueue(lanes, tenancy.credit_s)
         self._order = count()
-        self._running: tuple[float, float] | None = None
+        self._num_workers = num_workers
+        self.running: dict[int, tuple[float, float]] = {}
+        """Worker -> start and expected duration of its batch."""
         self._hold_until_s = math.inf
 
     def offer(
@@ -79,7 +82,7 @@ class TenantQueue:
             return refusal
         if isinstance(job, Run):
             self._quotas[tenant].take(expected_s, at_s)
-        if self._running is None and not self._fair.num_waiting:
+        if len(self.running) < self._num_workers and not self._fair.num_waiting:
             self._fair.rest()
         item = Waiting(
             job=job,
@@ -110,12 +113,12 @@ class TenantQueue:
             self._fair.keep(lambda item: at_s < item.expires_at_s)
 
     def start_next(self, at_s: float) -> tuple[list[Run | RunMeasure], list[Run | RunMeasure]]:
-        """If the worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
+        """If a worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
 
         If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
         """
         self._hold_until_s = math.inf
-        if self._running is not None:
+        if len(self.running) == self._num_workers:
             return [], []
         late = self._drop_late(at_s)
         lead = self._fair.turn()
@@ -126,13 +129,13 @@ class TenantQueue:
         if at_s < until_s:
             self._hold_until_s = until_s
             return [], late
-        self._running = (at_s, batch.expected_s)
+        self.running[self.idle_worker] = (at_s, batch.expected_s)
         return self._take(lead, batch), late
 
     @property
     def may_start(self) -> bool:
-        """Whether the worker is idle and a job waits; else `start_next` starts nothing."""
-        return self._running is None and self._fair.num_waiting > 0
+        """Whether a worker is idle and a job waits; else `start_next` starts nothing."""
+        return len(self.running) < self._num_workers and self._fair.num_waiting > 0
 
     @property
     def next_start_at_s(self) -> float:
@@ -140,13 +143,16 @@ class TenantQueue:
         return self._hold_until_s
 
     @property
-    def running(self) -> tuple[float, float] | None:
-        """Start and expected duration of the running batch; None if none runs."""
-        return self._running
+    def idle_worker(self) -> int:
+        """The worker that gets the next batch, if `may_start`. It is the first idle one, whose caches are warm."""
+        worker = 0
+        while worker in self.running:
+            worker += 1
+        return worker
 
-    def finished(self) -> None:
-        """The running batch is done."""
-        self._running = None
+    def finished(self, worker: int = 0) -> None:
+        """The worker's batch is done."""
+        self.running.pop(worker, None)
 
     def drop_client(self, client: int) -> None:
         """Remove the client's waiting jobs."""
@@ -154,7 +160,7 @@ class TenantQueue:
         self._hold_until_s = math.inf  # until the next `start_next`
 
     def clear_waiting(self) -> None:
-        """Remove all waiting jobs, and reset rate limits and shares. The running job continues."""
+        """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
         self._fair.clear()
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
         self._hold_until_s = math.inf
@@ -167,8 +173,8 @@ class TenantQueue:
         return self._fair.num_waiting
 
     def backlog_s(self, at_s: float) -> float:
-        """Expected seconds until all accepted work is done, without the gain from future batches."""
-        return self._pace.expected(at_s) * self._fair.waiting_s + self._rest_s(at_s)
+        """Expected seconds until a job behind all others would start, without the gain from future batches."""
+        return self._wait_s(self._fair.waiting_s, at_s)
 
     def backlogs(self) -> tuple[TenantBacklog, ...]:
         """The waiting jobs by tenant, in the order of the configuration."""
@@ -181,7 +187,7 @@ class TenantQueue:
         Expiry and batches shorten the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
         offer later may add to it (`FairQueue.ahead_s`). Takes time proportional to the number of waiting jobs.
         """
-        return self._rest_s(at_s) + self._pace.expected(at_s) * self._fair.ahead_s(tenant or self._first)
+        return self._wait_s(self._fair.ahead_s(tenant or self._first), at_s)
 
     # ------------------------------------------------------------ details
 
@@ -229,11 +235,19 @@ class TenantQueue:
             self._fair.charge(tenant, batch.expected_s / len(batch.tenants))
         return [self._fair.pop(tenant).job for tenant in batch.tenants]
 
-    def _rest_s(self, at_s: float) -> float:
-        if self._running is None:
+    def _wait_s(self, ahead_s: float, at_s: float) -> float:
+        """The wait behind waiting jobs of this total duration: until the first worker is idle, and then for one worker's share of them."""
+        num_idle = self._num_workers - len(self.running)
+        num_waiting = self._fair.num_waiting
+        if num_waiting < num_idle:
             return 0.0
-        started_at_s, expected_s = self._running
-        return max(0.0, self._pace.expected(at_s) * expected_s - (at_s - started_at_s))
+        pace = self._pace.expected(at_s)
+        rests_s = [max(0.0, pace * expected_s - (at_s - started_at_s)) for started_at_s, expected_s in self.running.values()]
+        ahead_s *= pace
+        if num_idle:  # jobs are about to start there
+            rests_s.append(ahead_s / num_waiting)
+            ahead_s -= num_idle * rests_s[-1]
+        return min(rests_s) + max(0.0, ahead_s) / self._num_workers
 
 
 def _over_quota(tenant: str, retry_after_s: float) -> Refusal:

@@ -9,9 +9,13 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+from drlctl.runtime.transport.frames import num_bytes
 
 MAX_STREAMS = 256
 """Most streams, because names come from clients. The one that has been silent for longest is removed first."""
+MAX_OUTPUT_BYTES = 64 << 20
+"""Total size of the outputs that streams keep."""
 
 
 class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +24,8 @@ class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
     prediction: int | None
     confidence: float | None
     exit: int
+    outputs: Payload = NO_PAYLOAD
+    """Only as a stream keeps it, and only if the client has asked for them."""
 
 
 class StreamName(NamedTuple):
@@ -53,6 +59,11 @@ class Streams:
     def processed(self, name: StreamName, result: FilterResult, answer: ExitAnswer) -> None:
         """Record the answer to a frame, `result` being that of `check`."""
         self._filter(name).processed(result, answer)
+        while answer.outputs.frames and self._output_bytes() > MAX_OUTPUT_BYTES:
+            self._filters.popitem(last=False)
+
+    def _output_bytes(self) -> int:
+        return sum(num_bytes(one.answer.outputs.frames) for one in self._filters.values() if one.answer is not None)
 
     def forget(self, client: int) -> None:
         """Reset all streams of this client."""

@@ -49,7 +49,7 @@ NOT_TRAINED_ON: tuple[tuple[dict[str, Any], str], ...] = (({"techniques": Techni
 KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(device=TierConfig(filter=FilterConfig()))},  # frames of no stream
     {"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(tenants=(TenantConfig(name="us", weight=2.0),), credit_s=1.0)))},
-    {"topology": Topology(edge=TierConfig(max_waiting=40))},
+    {"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32)},
     {"topology": Topology(edge=TierConfig(batching=BatchingConfig(max_hold_s=0.1)))},
     {"techniques": Techniques(codecs=("identity", "identity+zstd"))},
 )

@@ -231,6 +231,7 @@ def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
 ) -> None:
     """Its weights are in memory once per stage, not once per segment, and the listed files are enough."""
     monkeypatch.setattr(manifest, "LARGE_WEIGHTS_BYTES", 1)
+    monkeypatch.setattr(manifest, "SMALL_WEIGHTS_BYTES", 1)
     whole = Segment(model="digits-cnn", variant="fp32", start=0, stop=7, exit=2)
     shutil.copytree(digits_model, tmp_path, dirs_exist_ok=True)
     needed = {file.path for file in files_of(engine.manifest, whole)}

@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import lru_cache
-from importlib import resources
 
 import msgspec
 from starlette.requests import Request
@@ -20,14 +19,9 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
 from drlctl.serving.controller.supervisor import Supervisor
-from drlctl.serving.http_status import Routes
+from drlctl.serving.http_status import PAGE_HEADERS, Routes, file_route, packaged
 
 PERIOD_S = 1.0
-HEADERS = {
-    "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'",
-    "X-Content-Type-Options": "nosniff",
-    "Cache-Control": "no-store",
-}
 
 
 def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
@@ -47,17 +41,14 @@ def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
         found = supervisor.history.find(int(number)) if number.isdecimal() and len(number) < 20 else None
         if found is None:
             return PlainTextResponse("The controller keeps only the last requests, and has none with this number.\n", 404)
-        return Response(msgspec.json.encode(explain(found, supervisor.loaded.cost_model)), headers=HEADERS, media_type="application/json")
+        return Response(
+            msgspec.json.encode(explain(found, supervisor.loaded.cost_model)), headers=PAGE_HEADERS, media_type="application/json"
+        )
 
     return {
-        "/": _file("index.html", "text/html"),
-        "/page.css": _file("page.css", "text/css"),
-        "/page.js": _file("page.js", "text/javascript"),
-        "/events": lambda _: StreamingResponse(events(), headers=HEADERS, media_type="text/event-stream"),
+        "/": file_route(packaged(__package__, "index.html"), "text/html"),
+        "/page.css": file_route(packaged(__package__, "page.css"), "text/css"),
+        "/page.js": file_route(packaged(__package__, "page.js"), "text/javascript"),
+        "/events": lambda _: StreamingResponse(events(), headers=PAGE_HEADERS, media_type="text/event-stream"),
         "/request": explanation,
     }
-
-
-def _file(name: str, media_type: str) -> Callable[[Request], Response]:
-    content = resources.files(__package__).joinpath(name).read_bytes()
-    return lambda _: Response(content, headers=HEADERS, media_type=media_type)

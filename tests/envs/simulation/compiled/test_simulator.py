@@ -20,7 +20,7 @@ from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.topology import LinkConfig, TierConfig
 from drlctl.runtime.transport.link_rates import CellularRate
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import (
@@ -64,6 +64,11 @@ def worlds() -> dict[str, Scenario]:
         "links vary both ways": changed(topology__wan=varying, topology__uplink=varying),
         "real links": changed(topology__wan=LinkConfig(emulated=False), topology__uplink=LinkConfig(emulated=False)),
         "few in flight": changed(topology__max_in_flight=3),
+        "several cores": changed(
+            topology__device=TierConfig(full_model_s=0.06, cores=2),
+            topology__edge=TierConfig(full_model_s=0.01, cores=3),
+            workload__rate_per_s=40.0,
+        ),
         "no neighbours": changed(background=BackgroundConfig()),
         "longer than the trace": changed(workload__rate_per_s=1.2, workload__burst_rate_per_s=2.0),
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),

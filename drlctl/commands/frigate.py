@@ -1,0 +1,62 @@
+"""`drlctl frigate`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from drlctl.commands.options import DeviceOption, MaxSimilarityOption, StateOption, TenantOption
+from drlctl.console.output import print_line
+
+
+def command(
+    listen: Annotated[
+        str, typer.Option(help="Frigate's `endpoint`: ipc://PATH or tcp://HOST:PORT; port * is a free one.")
+    ] = "tcp://127.0.0.1:5555",
+    address: DeviceOption = "",
+    model: Annotated[str, typer.Option(help="The device's detector [default: the one with the name of Frigate's model file].")] = "",
+    timeout: Annotated[
+        float, typer.Option(min=0.01, max=9.0, help="Frigate's `request_timeout_ms`, in seconds. Each frame is answered before it.")
+    ] = 0.2,
+    tenant: TenantOption = "",
+    max_similarity: MaxSimilarityOption = 1.0,
+    accept_models: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="If the device lacks the model, take Frigate's file into this folder, and run it here without offloading. Whoever can"
+            " connect can then run any ONNX file [default: none].",
+        ),
+    ] = None,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Let other hosts send frames, and connect to a device on another host, without keys.")
+    ] = False,
+    state: StateOption = None,
+) -> None:
+    """Be a detector for Frigate, through its ZeroMQ plugin.
+
+    Frames go to a running device, which decides where they are computed.  Prints one JSON line with its address when it is ready, and
+    runs until SIGTERM.  Frigate gets no objects for a frame without an answer, and that is logged.
+    """
+    from drlctl.fronts.frigate import FrigateConfig, FrigateServer
+    from drlctl.runtime.host.logs import configure
+    from drlctl.runtime.host.signals import stopping_on_signals
+    from drlctl.system.client import Client
+
+    configure()
+    config = FrigateConfig(
+        listen=listen,
+        model=model,
+        timeout_s=timeout,
+        tenant=tenant,
+        max_similarity=max_similarity,
+        received=accept_models,
+        insecure=insecure,
+    )
+    with Client(address, state, insecure) as client:
+        server = FrigateServer(config, client)
+        with stopping_on_signals(server.stop):
+            print_line({"ready": True, "address": server.address})
+            server.run()

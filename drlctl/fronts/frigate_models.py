@@ -1,0 +1,63 @@
+"""The model file that Frigate has sent.  It runs whole in this process, until the device has a model of that name."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from pathlib import Path
+
+import numpy as np
+
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.errors import InvalidModel, UnknownModel
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.host.limits import usable_cores
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.providers import CPU
+from drlctl.runtime.inference.sessions import Graph, ProviderSession
+
+MIN_CONFIDENCE = MAX_OVERLAP = 0.4
+"""As in Frigate's own detectors (frigate/util/model.py)."""
+FILE_NAME = "frigate.onnx"
+
+
+class ReceivedModels:
+    """The latest file, which replaces the one before in `folder`.  A stranger chooses its name, so that is never a path."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / FILE_NAME
+        self._loaded: tuple[str, ProviderSession] | None = None
+
+    def has(self, file_name: str) -> bool:
+        """Whether the file with this name is loaded."""
+        return self._loaded is not None and self._loaded[0] == file_name
+
+    def add(self, file_name: str, content: bytes, model: str) -> None:
+        """Load and save a file.  `model`: the name under which the device should get it.  Raises InvalidModel and OSError."""
+        try:
+            session = ProviderSession(Graph(file_name, content, {}, list, min(4, usable_cores())), (CPU,))
+        except Exception as exc:  # the errors of ONNX Runtime have no common base
+            raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(self._path, content)
+        self._loaded = (file_name, session)
+        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes", "--mean", "0", "--std", "1"]
+        details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled PICTURES"}
+        log_state("Frigate's model runs here, without offloading", details, "warning")
+
+    def detect(self, tensor: np.ndarray, model_type: str) -> tuple[list[list[float]], int, int]:
+        """The objects in Frigate's tensor, as rows of `find_objects`, and its height and width.
+
+        Raises UnknownModel without a file, InvalidModel for a type of model other than YOLO's, and the errors of ONNX Runtime.
+        """
+        if self._loaded is None:
+            raise UnknownModel("Frigate has not sent its model since this process started; restart Frigate")
+        if model_type not in ("yologeneric", "yolox"):
+            raise InvalidModel(f"a model of the type {model_type!r} must be added with `drlctl models add`; only YOLO's run as they come")
+        session = self._loaded[1]
+        outputs = session.run({session.session.get_inputs()[0].name: tensor})
+        height, width = tensor.shape[2:] if tensor.shape[1] == 3 else tensor.shape[1:3]
+        layout = "yolox" if model_type == "yolox" else "yolov8" if outputs[0].shape[-2] < outputs[0].shape[-1] else "yolov5"
+        reading = Reading(boxes=layout, min_confidence=MIN_CONFIDENCE, max_overlap=MAX_OVERLAP)
+        return find_objects(outputs, reading, (height, width)).tolist(), height, width

@@ -1,0 +1,224 @@
+"""The addresses below /v2, which pass requests to a device.
+
+GET  /v2                                    the server
+GET  /v2/health/live, /v2/health/ready      200 if it is
+GET  /v2/models                             the names of the models; not in the protocol
+GET  /v2/models/NAME[/versions/V]           its inputs and outputs; with /ready, and with /config for perf_analyzer
+POST /v2/models/NAME[/versions/V]/infer     tensors as in protocol.py, or a picture or WAV file as the whole body
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from importlib import metadata as installed
+from typing import Any
+
+import msgspec
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+
+from drlctl.fronts.http.protocol import InferenceRequest, encode_outputs, metadata, read_request
+from drlctl.fronts.summary import circumstances, findings
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, similar_name, unknown_name
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.serving.http_status import api_error
+from drlctl.system.answers import Answer, DeadlineMissed, Overloaded
+from drlctl.system.client import AsyncClient
+from drlctl.system.submitter import RequestOptions
+
+JSON_LENGTH = "inference-header-content-length"
+"""The header with the length of the JSON before binary tensors."""
+OPTIONS = ("deadline_s", "tenant", "stream", "max_similarity", "decision", "fresh", "bgr")
+"""Those of RequestOptions that a query or the parameters of a request may have."""
+MAX_BODY_BYTES = MAX_TENSOR_BYTES
+MAX_JSON_BYTES = 16 << 20
+"""A float picture of 224 x 224 takes 3 MB in JSON, and several times that while it is read."""
+MAX_HELD_BYTES = 256 << 20
+"""Total size of the bodies of unfinished requests."""
+BODY_S = 30.0
+"""Longest pause within a body."""
+QUICK_JSON_BYTES = 1 << 14
+"""More JSON is read in a thread, so that other requests go on."""
+
+_MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?P<version>[^/]+))?(?:/(?P<action>ready|config|infer))?")
+_STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
+
+
+class _Refusal(Exception):
+    """A request that ends with this status, before the device sees it."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class InferenceApi:
+    """Answers the requests of one event loop.  Until `open` is called, the models are not ready."""
+
+    def __init__(self) -> None:
+        self._client: AsyncClient | None = None
+        self._models: Sequence[str] = ()
+        self._held_bytes = 0
+
+    def open(self, client: AsyncClient, models: Sequence[str]) -> None:
+        """Pass requests for these models to the client from now on.  Any thread may call it."""
+        self._models = models
+        self._client = client
+
+    async def __call__(self, request: Request) -> Response:
+        """The response to a request below /v2.  Failures have the JSON `{"error": text}`."""
+        try:
+            return await self._respond(request)
+        except _Refusal as exc:
+            return api_error(exc.status, str(exc))
+        except DrlctlError as exc:
+            return api_error(next(status for kind, status in _STATUSES if isinstance(exc, kind)), str(exc))
+
+    async def _respond(self, request: Request) -> Response:
+        path = request.scope["path"].removesuffix("/")
+        match = _MODEL_PATH.fullmatch(path)
+        is_inference = match is not None and match["action"] == "infer"
+        if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models"):
+            raise _Refusal(404, "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME with /ready or /infer")
+        if request.method not in (allowed := ("POST",) if is_inference else ("GET", "HEAD")):
+            return api_error(405, f"expected {allowed[0]}, got {request.method}", {"Allow": ", ".join(allowed)})
+        if path == "/v2":
+            return _json({"name": "drlctl", "version": installed.version("drlctl"), "extensions": ["binary_tensor_data", "classification"]})
+        if path == "/v2/health/live":
+            return _json({"live": True})
+        if self._client is None:
+            raise _Refusal(503, "the device is starting")
+        if path == "/v2/models":
+            return _json({"models": self._models})
+        if match is None:
+            return await _readiness(self._client, self._models[0])
+        manifest = await self._manifest(self._client, match["name"], match["version"])
+        if is_inference:
+            async with self._body(request) as body:
+                return await _infer(self._client, manifest, request, body)
+        if match["action"] == "ready":
+            return await _readiness(self._client, manifest.model)
+        return _json({"name": manifest.model, "platform": "drlctl", "max_batch_size": 0} if match["action"] else metadata(manifest))
+
+    async def _manifest(self, client: AsyncClient, name: str, version: str | None) -> Manifest:
+        """Clients that were written for a numbered repository of models ask for version 1, and get the served one."""
+        if name not in self._models:
+            raise _Refusal(404, unknown_name("model", name[:100], self._models))
+        manifest = await client.describe(name)
+        if version not in (None, "1", manifest.version):
+            raise _Refusal(404, f"the device has only version {manifest.version} of {name}")
+        return manifest
+
+    @asynccontextmanager
+    async def _body(self, request: Request) -> AsyncIterator[bytearray]:
+        """The body, which counts for the limit of memory during the block."""
+        if request.headers.get("content-encoding", "identity") != "identity":
+            raise _Refusal(415, "compressed bodies are not supported")
+        self._check_room(0, _length(request, "content-length") or 0)
+        body = bytearray()
+        try:
+            async for part in _parts(request):
+                self._check_room(len(body), len(part))
+                self._held_bytes += len(part)
+                body += part
+            yield body
+        finally:
+            self._held_bytes -= len(body)
+
+    def _check_room(self, num_bytes: int, more_bytes: int) -> None:
+        if num_bytes + more_bytes > MAX_BODY_BYTES:
+            raise _Refusal(413, f"a body has at most {MAX_BODY_BYTES} bytes")
+        if self._held_bytes + more_bytes > MAX_HELD_BYTES:
+            raise _Refusal(503, f"unfinished requests hold {self._held_bytes / 1e6:.0f} MB, which is all that may wait")
+
+
+async def _parts(request: Request) -> AsyncIterator[bytes]:
+    stream = request.stream()
+    while True:
+        try:
+            async with asyncio.timeout(BODY_S):
+                part = await anext(stream, b"")
+        except TimeoutError as exc:
+            raise _Refusal(408, f"the body has paused for {BODY_S:g} s") from exc
+        except ClientDisconnect as exc:
+            raise _Refusal(400, "the connection ended within the body") from exc
+        if not part:
+            return
+        yield part
+
+
+async def _readiness(client: AsyncClient, model: str) -> Response:
+    await client.describe(model)
+    if not client.is_connected:
+        raise _Refusal(503, "the device is not reached")
+    return _json({"ready": True})
+
+
+async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body: bytearray) -> Response:
+    options = _options(request.query_params, manifest, is_query=True)
+    json_bytes = _length(request, JSON_LENGTH)
+    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
+        if not body:
+            raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
+        if request.headers.get("content-type", "").startswith("multipart/"):
+            raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
+        return _file_response(await client.infer(body, **options), manifest)
+    json_bytes = len(body) if json_bytes is None else json_bytes
+    if json_bytes > len(body):
+        raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")
+    if json_bytes > MAX_JSON_BYTES:
+        raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
+    parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
+    asked, data = read_request(*parts) if json_bytes <= QUICK_JSON_BYTES else await asyncio.to_thread(read_request, *parts)
+    answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
+    return _tensor_response(answer, manifest, asked)
+
+
+def _options(given: Mapping[str, Any], manifest: Manifest, *, is_query: bool) -> RequestOptions:
+    """Parameters may have further names, which are meant for other servers.  One that looks like a mistyped option is refused."""
+    for name in sorted(given.keys() - set(OPTIONS)):
+        if is_query or (len(name) < 100 and similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
+            raise InvalidInput(unknown_name("option", name[:100], OPTIONS))
+    known = {name: given[name] for name in OPTIONS if name in given}
+    try:
+        if timeout_us := msgspec.convert(given.get("timeout", 0), float):  # of Triton's clients
+            known.setdefault("deadline_s", timeout_us / 1e6)
+        return msgspec.convert(known | {"model": manifest.model}, RequestOptions, strict=not is_query)
+    except msgspec.ValidationError as exc:
+        raise InvalidInput(f"invalid option of a request: {exc}") from exc
+
+
+def _length(request: Request, header: str) -> int | None:
+    text = request.headers.get(header)
+    if text is not None and not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise InvalidInput(f"the header {header} must be a number of bytes, got {text[:100]!r}")
+    return int(text) if text is not None else None
+
+
+def _about(answer: Answer) -> dict[str, object]:
+    return {"model_name": answer.model, "model_version": answer.version}
+
+
+def _file_response(answer: Answer, manifest: Manifest) -> Response:
+    """Classes or objects; for other models their outputs."""
+    outputs = {} if manifest.answer in (CLASS, LABELS, BOXES) else {"outputs": encode_outputs(answer.tensors, None).described}
+    return _json({**_about(answer), **findings(answer), **outputs, "parameters": circumstances(answer)})
+
+
+def _tensor_response(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
+    outputs = encode_outputs(answer.tensors, asked, manifest.classes)
+    same_id = {"id": asked.id} if asked.id is not None else {}
+    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": circumstances(answer)}
+    if not outputs.binary:
+        return _json(described)
+    text = msgspec.json.encode(described)
+    return Response(b"".join([text, *outputs.binary]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
+
+
+def _json(value: object) -> Response:
+    return Response(msgspec.json.encode(value) + b"\n", media_type="application/json")

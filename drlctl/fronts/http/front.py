@@ -1,0 +1,37 @@
+"""The HTTP server of a device, or of `drlctl up`: status pages, the addresses below /v2, and the page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+from drlctl.fronts.http.api import InferenceApi
+from drlctl.fronts.http.pages import page_routes
+from drlctl.runtime.transport.sockets import from_this_host
+from drlctl.serving.http_status import Health, PagesConfig
+from drlctl.system.client import AsyncClient
+
+
+class HttpFront:
+    """Serves until it is closed.  `controller` as in `page_routes`.  Raises what `PagesConfig.serve` raises."""
+
+    def __init__(self, config: PagesConfig, health: Health, controller: str = "") -> None:
+        self._api = InferenceApi()
+        self._client: AsyncClient | None = None
+        self._server = config.serve(health, page_routes(controller), self._api)
+        self.address = self._server.address
+
+    def open(self, device: str, models: Sequence[str], keys: Path | None = None, state: Path | None = None) -> None:
+        """Pass requests for these models to a device of this host.
+
+        `device`: the address on which it listens; empty for the one that is published in `state`.  `keys`: the folder of its keys.
+        """
+        self._client = AsyncClient(from_this_host(device), state, insecure=True, keys=keys)
+        self._api.open(self._client, models)
+
+    def close(self) -> None:
+        """Stop serving; safe to call twice."""
+        self._server.close()
+        if self._client is not None:
+            asyncio.run(self._client.aclose())

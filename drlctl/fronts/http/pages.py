@@ -1,0 +1,59 @@
+"""The page of a device, on which one drops a picture.  With a controller on this host, it is a part of the controller's live page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from urllib.parse import urlsplit
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+
+from drlctl.serving.http_status import PAGE_HEADERS, Routes, file_route, packaged
+
+LIVE_PAGE = "drlctl.serving.controller.page"
+"""The package with the files of the live page."""
+OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
+ANSWER_S = 5.0
+"""Longest silence of the controller.  It sends an event each second."""
+
+
+def page_routes(controller: str = "") -> Routes:
+    """The routes.  `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty for none."""
+    page = packaged(LIVE_PAGE if controller else __package__, "index.html")
+    return {
+        "/": file_route(page.replace(b"</head>", b'  <script type="module" src="try.js"></script>\n</head>'), "text/html"),
+        "/page.css": file_route(packaged(LIVE_PAGE, "page.css"), "text/css"),
+        "/page.js": file_route(packaged(LIVE_PAGE, "page.js"), "text/javascript"),
+        "/try.js": file_route(packaged(__package__, "try.js"), "text/javascript"),
+        **{path: partial(_pass_on, controller, path) for path in (OF_CONTROLLER if controller else ())},
+    }
+
+
+async def _pass_on(controller: str, path: str, request: Request) -> Response:
+    """The controller's response.  In HTTP/1.0, its body is all that follows the headers."""
+    place = urlsplit(controller)
+    target = path.encode() + b"?" + request.scope["query_string"]
+    writer = None
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            reader, writer = await asyncio.open_connection(place.hostname, place.port)
+            writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
+            first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").splitlines()
+    except (OSError, EOFError):
+        if writer is not None:
+            writer.close()
+        return PlainTextResponse("The controller does not answer.\n", 502)
+    kinds = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "content-type"]
+    return StreamingResponse(_rest(reader, writer), int(first.split()[1]), PAGE_HEADERS, next(iter(kinds), None))
+
+
+async def _rest(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncIterator[bytes]:
+    try:
+        while part := await asyncio.wait_for(reader.read(1 << 16), ANSWER_S):
+            yield part
+    except OSError:  # the controller has ended or hangs; browsers ask for the events again
+        return
+    finally:
+        writer.close()

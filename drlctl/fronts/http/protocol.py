@@ -1,0 +1,241 @@
+"""The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for binary tensors and classification.
+
+A body is JSON, and may go on with binary tensors: in their order, little-endian, row by row.  An element of the type BYTES has its length
+in four bytes before it.
+Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md; github.com/triton-inference-server/server,
+docs/protocol/extension_binary_data.md and extension_classification.md.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
+from drlctl.runtime.errors import InvalidInput, InvalidTensor, unknown_name
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.system.request_inputs import Data
+
+BYTES = "BYTES"
+DATATYPES = {
+    "BOOL": "bool",
+    **{f"{sign}INT{bits}": f"{sign.lower()}int{bits}" for sign in ("", "U") for bits in (8, 16, 32, 64)},
+    **{f"FP{bits}": f"float{bits}" for bits in (16, 32, 64)},
+    BYTES: TEXT,
+}
+"""The protocol's name of a type -> ours."""
+_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
+MAX_TEXTS = 65_536
+"""Most elements of a tensor of the type BYTES."""
+
+Parameters = dict[str, str | bool | int | float]
+_Extent = Annotated[int, msgspec.Meta(ge=0, le=MAX_TENSOR_BYTES)]
+
+
+class _InputParameters(msgspec.Struct, frozen=True):
+    binary_data_size: _Extent | None = None
+
+
+class _OutputParameters(msgspec.Struct, frozen=True):
+    binary_data: bool | None = None
+    classification: Annotated[int, msgspec.Meta(ge=0, le=MAX_TEXTS)] = 0
+    """Number of the largest values to return as texts, in place of the tensor."""
+    shared_memory_region: str = ""
+
+
+class _Input(msgspec.Struct, frozen=True):
+    name: str
+    shape: Annotated[tuple[_Extent, ...], msgspec.Meta(max_length=8)]
+    datatype: str
+    parameters: _InputParameters | None = None
+    data: msgspec.Raw = msgspec.Raw()
+
+
+class _WantedOutput(msgspec.Struct, frozen=True):
+    name: str
+    parameters: _OutputParameters | None = None
+
+
+class InferenceRequest(msgspec.Struct, frozen=True):
+    """The JSON of a request."""
+
+    inputs: Annotated[list[_Input], msgspec.Meta(min_length=1, max_length=64)]
+    id: str | None = None
+    parameters: Parameters | None = None
+    outputs: Annotated[list[_WantedOutput], msgspec.Meta(max_length=64)] | None = None
+
+
+class EncodedOutputs(NamedTuple):
+    """The outputs of an answer."""
+
+    described: list[dict[str, object]]
+    binary: list[bytes]
+    """Follows the JSON."""
+
+
+def metadata(manifest: Manifest) -> dict[str, object]:
+    """The description of a model.  One that a user has added has the inputs and outputs of its file."""
+    return {
+        "name": manifest.model,
+        "versions": [manifest.version],
+        "platform": "drlctl",
+        "inputs": [_described(each) for each in manifest.own_inputs or manifest.input_types],
+        "outputs": [_described(each) for each in manifest.output_types],
+    }
+
+
+def _described(tensor: TensorType) -> dict[str, object]:
+    shape = [-1] if tensor.shape is None else [-1 if extent is None else extent for extent in tensor.shape]
+    return {"name": tensor.name, "datatype": _NAMES[tensor.dtype], "shape": shape}
+
+
+# ---------------------------------------------------------------- requests
+
+
+def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tuple[InferenceRequest, Data]:
+    """A request, and its input for the client.  `binary`: what follows the JSON.  Raises InvalidInput."""
+    request = _decode(text, InferenceRequest, "the request")
+    for wanted in request.outputs or ():
+        if wanted.name not in manifest.output_names:
+            raise InvalidInput(unknown_name("output", wanted.name, manifest.output_names))
+        if wanted.parameters is not None and wanted.parameters.shared_memory_region:
+            raise InvalidInput("shared memory is not supported; ask for binary outputs")
+    names = [given.name for given in request.inputs]
+    if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
+        raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
+    takes_files = len(names) == 1 and (manifest.pictures is not None or manifest.sampling_rate_hz > 0)
+    inputs: dict[str, Any] = {}
+    for given in request.inputs:
+        size = given.parameters.binary_data_size if given.parameters is not None else None
+        if size is not None and size > len(binary):
+            raise InvalidInput(f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes are left in the body")
+        inputs[given.name] = _read_input(given, binary[:size] if size is not None else None, takes_files)
+        binary = binary[size or 0 :]
+    if binary:
+        raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
+    return request, inputs if len(inputs) > 1 else inputs[names[0]]
+
+
+def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:
+    if given.datatype not in DATATYPES:
+        raise InvalidInput(unknown_name("datatype", given.datatype, DATATYPES))
+    if (binary is None) == (not given.data):
+        raise InvalidInput(f"input {given.name!r} needs either `data` or the parameter `binary_data_size`")
+    if given.datatype == BYTES and takes_files:
+        return _read_file(given, binary)
+    try:
+        if given.datatype == BYTES:
+            values = _texts(_from_json(given) if binary is None else [each.decode() for each in _elements(binary)])
+        elif binary is None:
+            values = _numbers(_from_json(given), np.dtype(DATATYPES[given.datatype]))
+        else:
+            values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
+        if not 0 < values.size == math.prod(given.shape):
+            raise ValueError(f"it has {values.size} values")
+    except (ValueError, ArithmeticError) as exc:
+        raise InvalidTensor(f"input {given.name!r} is no tensor {given.datatype}{list(given.shape)}: {exc}") from exc
+    return values.reshape(given.shape)
+
+
+def _read_file(given: _Input, binary: memoryview | None) -> bytes:
+    """A picture or a sound is one element, which JSON has in Base64."""
+    files = _decode(given.data, list[str], f"input {given.name!r}") if binary is None else _elements(binary)
+    if len(files) != 1 or math.prod(given.shape) != 1:
+        raise InvalidTensor(f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the shape {list(given.shape)}")
+    try:
+        return base64.b64decode(files[0], validate=True) if isinstance(files[0], str) else files[0]
+    except ValueError as exc:
+        raise InvalidTensor(f"input {given.name!r} must have its file in Base64: {exc}") from exc
+
+
+def _from_json(given: _Input) -> list[Any]:
+    """The values of a flat or nested list, in their order."""
+    values = _decode(given.data, list[Any], f"input {given.name!r}")
+    while values and all(isinstance(row, list) for row in values):
+        values = [value for row in values for value in row]
+    return values
+
+
+def _numbers(values: list[Any], dtype: np.dtype[Any]) -> np.ndarray:
+    """Raises ValueError or ArithmeticError for a value that the type does not have."""
+    allowed: set[type] = {int, float} if dtype.kind == "f" else {bool} if dtype.kind == "b" else {int}
+    if others := set(map(type, values)) - allowed:
+        raise ValueError(f"it has a value of the type {min(kind.__name__ for kind in others)}")
+    with np.errstate(over="raise"):
+        return np.array(values, dtype)
+
+
+def _texts(values: list[Any]) -> np.ndarray:
+    """Raises ValueError.  In an array, each text takes as much memory as the longest."""
+    if not all(isinstance(value, str) for value in values):
+        raise ValueError("it has a value that is no text")
+    if len(values) > MAX_TEXTS or 4 * len(values) * max(map(len, values), default=0) > MAX_TENSOR_BYTES:
+        raise ValueError("its texts are too many or too long")
+    return np.array(values, np.str_)
+
+
+def _elements(binary: memoryview) -> list[bytes]:
+    elements: list[bytes] = []
+    while binary:
+        end = 4 + int.from_bytes(binary[:4], "little")
+        if end > len(binary) or len(elements) == MAX_TEXTS:
+            raise InvalidTensor(f"a tensor of the type BYTES has at most {MAX_TEXTS} elements, each after its length in four bytes")
+        elements.append(bytes(binary[4:end]))
+        binary = binary[end:]
+    return elements
+
+
+def _decode(text: memoryview | msgspec.Raw, kind: Any, what: str) -> Any:
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise InvalidInput(f"{what} does not follow the Open Inference Protocol: {exc}") from exc
+
+
+# ---------------------------------------------------------------- answers
+
+
+def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, classes: Sequence[str] = ()) -> EncodedOutputs:
+    """The outputs that the request wants; without one, all in JSON.  Raises InvalidInput for a classification of texts."""
+    all_binary = request is not None and (request.parameters or {}).get("binary_data_output") is True
+    encoded = EncodedOutputs([], [])
+    for wanted in (request and request.outputs) or map(_WantedOutput, tensors):
+        parameters = wanted.parameters or _OutputParameters()
+        tensor = tensors[wanted.name]
+        if parameters.classification:
+            tensor = _classification(tensor, parameters.classification, classes)
+        datatype = BYTES if tensor.dtype.kind == "U" else _NAMES[tensor.dtype.name]
+        described: dict[str, object] = {"name": wanted.name, "datatype": datatype, "shape": tensor.shape}
+        if all_binary if parameters.binary_data is None else parameters.binary_data:
+            encoded.binary.append(_to_binary(tensor))
+            described["parameters"] = {"binary_data_size": len(encoded.binary[-1])}
+        else:
+            described["data"] = tensor.reshape(-1).tolist()
+        encoded.described.append(described)
+    return encoded
+
+
+def _classification(tensor: np.ndarray, count: int, classes: Sequence[str]) -> np.ndarray:
+    """The largest values as `value:index:name`, str [count]; [N, count] for a batch [N, C] of several."""
+    if tensor.dtype.kind == "U" or not tensor.size:
+        raise InvalidInput(f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}")
+    is_batch = tensor.ndim == 2 and len(tensor) > 1
+    rows = tensor.reshape(len(tensor) if is_batch else 1, -1).astype(np.float64)
+    names = [f":{name}" for name in classes] if len(classes) == rows.shape[1] else None
+    texts = np.array(
+        [[f"{row[index]:f}:{index}{names[index] if names else ''}" for index in np.argsort(-row, kind="stable")[:count]] for row in rows]
+    )
+    return texts if is_batch else texts[0]
+
+
+def _to_binary(tensor: np.ndarray) -> bytes:
+    if tensor.dtype.kind != "U":
+        return tensor.astype(tensor.dtype.newbyteorder("<"), copy=False).tobytes()
+    encoded = [str(text).encode() for text in tensor.flat]
+    return b"".join(len(text).to_bytes(4, "little") + text for text in encoded)

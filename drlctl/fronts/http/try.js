@@ -1,0 +1,94 @@
+// A section on which one drops a picture, and sees the answer with its decision (api.py).
+// Models choose some of the texts, so texts enter the page only as text nodes.
+
+const SHOWN_OBJECTS = 5;
+
+function html(tag, classes, ...children) {
+  const element = document.createElement(tag);
+  element.className = classes;
+  element.append(...children.flat().filter(Boolean));
+  return element;
+}
+
+const percent = (share) => `${(share * 100).toFixed(1)}%`;
+const chooser = Object.assign(html("input", ""), { type: "file", accept: "image/*" });
+const models = Object.assign(html("select", ""), { ariaLabel: "Model", hidden: true });
+const canvas = Object.assign(html("canvas", ""), { hidden: true });
+const result = Object.assign(html("div", ""), { id: "answer", role: "status" });
+const command = html("code", "soft");
+const section = Object.assign(
+  html("section", "", html("div", "heading", html("h2", "", "Try a picture"), models),
+    html("div", "try", html("label", "drop", canvas, "Drop a picture here, or choose one", chooser), result), command),
+  { id: "try" });
+let latest = null;
+
+const address = () => new URL(`v2/models/${encodeURIComponent(models.value)}/infer`, location.href);
+
+function showCommand() {
+  command.replaceChildren(`curl --data-binary @photo.jpg -H 'Content-Type: image/jpeg' ${address().origin}${address().pathname}`);
+}
+
+function shareRow({ name, probability }) {
+  const meter = html("div", "meter");
+  meter.style.setProperty("--share", `${probability * 100}%`);
+  return html("div", "share", html("span", "", name), percent(probability), meter);
+}
+
+function decisionText({ model_version, parameters: how }) {
+  const where = how.reused === "no" ? ["Computed on ", html("b", "", how.computed_on)] : [html("b", "", "Reused an earlier answer")];
+  return html("div", "",
+    html("p", "", where, ` in ${(how.latency_s * 1e3).toFixed(1)} ms`, how.emulated && ", with emulated speeds or links", "."),
+    html("p", "soft", how.decision && `Decision ${how.decision}, by the ${how.decided_by}. `,
+      `${how.uplink_bytes.toLocaleString("en")} bytes left the device. Version ${model_version}.`));
+}
+
+async function drawPicture(file, objects) {
+  const picture = await createImageBitmap(file).catch(() => null);  // the device reads more formats than a browser
+  canvas.hidden = !picture;
+  if (!picture) return;
+  const scale = 640 / Math.max(picture.width, picture.height);
+  Object.assign(canvas, { width: picture.width * scale, height: picture.height * scale });
+  const pen = Object.assign(canvas.getContext("2d"), { strokeStyle: "#e69f00", lineWidth: 4, font: "bold 24px system-ui" });
+  pen.drawImage(picture, 0, 0, canvas.width, canvas.height);
+  for (const { name, corners } of objects) {
+    const [x1, y1, x2, y2] = corners.map((each) => each * scale);
+    pen.strokeRect(x1, y1, x2 - x1, y2 - y1);
+    pen.fillStyle = pen.strokeStyle;
+    pen.fillRect(x1, y1, pen.measureText(name).width + 10, 30);
+    pen.fillStyle = "black";
+    pen.fillText(name, x1 + 5, y1 + 23);
+  }
+}
+
+function describe(answer) {
+  const found = [...answer.classes, ...answer.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
+  const outputs = (answer.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
+  const shown = found.length || outputs.length ? [...found, ...outputs] : [html("p", "", "Nothing was found.")];
+  return [html("div", "", shown), html("div", "", decisionText(answer), answer.notes.map((note) => html("p", "soft", `Note: ${note}.`)))];
+}
+
+async function send(file) {
+  if (!file) return;
+  latest = file;
+  const answer = await fetch(address(), { method: "POST", body: file })
+    .then((response) => response.json())
+    .catch(() => ({ error: "The device does not answer." }));
+  if (file !== latest) return;
+  await drawPicture(file, answer.objects ?? []);
+  result.replaceChildren(...(answer.error ? [html("span", "bad", answer.error)] : describe(answer)));
+}
+
+async function listModels() {
+  const names = await fetch("v2/models").then((response) => response.json()).then((body) => body.models).catch(() => null);
+  if (!names) return setTimeout(listModels, 1000);  // the device is starting
+  models.append(...names.map((name) => new Option(name)));
+  models.hidden = names.length < 2;
+  showCommand();
+  document.querySelector("#notices").after(section);
+}
+
+chooser.onchange = () => send(chooser.files[0]);
+models.onchange = () => { showCommand(); send(latest); };
+addEventListener("dragover", (event) => event.preventDefault());
+addEventListener("drop", (event) => { event.preventDefault(); send(event.dataTransfer.files[0]); });
+listModels();

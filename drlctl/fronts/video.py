@@ -1,0 +1,37 @@
+"""The answers to the frames of a video file, a stream or a camera."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing
+
+from drlctl.fronts.summary import circumstances, findings
+from drlctl.runtime.errors import InvalidInput, PeerLost
+from drlctl.runtime.video import VideoFrame, is_live, newest_frames, read_frames
+from drlctl.system.answers import RequestFailed
+from drlctl.system.client import Client
+from drlctl.system.submitter import RequestOptions
+
+
+def answer_frames(client: Client, source: str, options: RequestOptions) -> Generator[dict[str, object]]:
+    """Send the frames one after another, as one stream, and yield plain values for each.  Of a live source, only the newest are sent.
+
+    A frame without an answer has a `status` other than ok, and the next one is tried.
+    Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
+    """
+    client.describe(options.get("model", ""))
+    with closing(newest_frames(source) if is_live(source) else read_frames(source)) as frames:
+        for frame in frames:
+            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, frame, options | {"stream": "video"})}
+
+
+def _answer(client: Client, frame: VideoFrame, options: RequestOptions) -> dict[str, object]:
+    try:
+        answer = client.infer(frame.pixels, **options)
+    except InvalidInput:
+        raise  # it would be the same for every frame
+    except RequestFailed as exc:
+        return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}
+    except PeerLost as exc:
+        return {"status": "peer_lost", "error": str(exc)}
+    return {"status": "ok", **findings(answer), **circumstances(answer)}

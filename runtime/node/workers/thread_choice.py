@@ -1,0 +1,37 @@
+"""The choice between one thread and several for a request that is alone on its node.
+
+Several threads are faster only if the other cores are idle. That changes with what else the host does, so the node keeps measuring both.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+
+NUM_KEPT = 5
+"""Durations of each kind of which the median counts."""
+NUM_FIRST = 3
+"""Runs of each kind before the first choice."""
+TRY_EVERY = 50
+"""One of so many runs is of the slower kind."""
+
+
+class ThreadChoice:
+    """The recent durations of one segment, with one thread and with several."""
+
+    def __init__(self) -> None:
+        self._took_s = {threaded: deque[float](maxlen=NUM_KEPT) for threaded in (True, False)}
+        self._num_runs = 0
+
+    def is_threaded(self) -> bool:
+        """Whether the next run should have several threads."""
+        several_s, one_s = list(self._took_s[True]), list(self._took_s[False])
+        if min(len(several_s), len(one_s)) < NUM_FIRST:
+            return len(several_s) <= len(one_s)
+        is_faster = statistics.median(several_s) < statistics.median(one_s)
+        return is_faster if self._num_runs % TRY_EVERY else not is_faster
+
+    def add(self, threaded: bool, took_s: float) -> None:
+        """Add the duration of a run."""
+        self._took_s[threaded].append(took_s)
+        self._num_runs += 1
