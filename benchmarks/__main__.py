@@ -15,7 +15,7 @@ from drlctl.runtime.host.keep_awake import NOTICE, kept_awake
 
 USUAL = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
-HELPERS = ("drives", "echo", "in_process", "network", "wire")
+HELPERS = ("drives", "echo", "in_process", "network", "peer_programs", "wire")
 
 
 def descriptions() -> dict[str, str]:

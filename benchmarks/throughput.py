@@ -123,7 +123,7 @@ def measure(directory: Path, variant: str, size: int, context: Context) -> tuple
     decision = Decision(model=manifest.model, variant=variant, cuts=(0, end), exit=exit)
     images = load_examples(directory, "test").array
     direct, batch = direct_session(directory, variant), np.concatenate(list(images[:size]))
-    topology = Topology(edge=TierConfig(batching=BatchingConfig(max_batch=size)))
+    topology = Topology(edge=TierConfig(cores=1, batching=BatchingConfig(max_batch=size)))
     config = NodeConfig(name="edge", tier="edge", model_dirs=(str(directory),), topology=topology, exit_with_parent=True)
     with tempfile.TemporaryDirectory() as folder:
         process = launch_node(config, Path(folder))

@@ -45,6 +45,8 @@ FILE_S = 25.0
 ASK_AGAIN_S = 5.0
 """Time after which the device is asked again for a model that it did not have."""
 LOG_EVERY_S = 10.0
+LONGEST_WAIT_S = 0.5
+"""For a message.  A signal that another thread gets does not end the wait."""
 MAX_OPEN = 32
 """Most requests under way.  Frigate has one for each of its detectors."""
 
@@ -215,8 +217,8 @@ class FrigateServer:
         poller = Poller([self._router, self._waker])
         with self._resources:
             while not self._is_stopping:
-                due_at_s = min((request.due_at_s for request in self._open), default=None)
-                poller.wait(None if due_at_s is None else max(0.0, due_at_s - time.perf_counter()))
+                now_s = time.perf_counter()
+                poller.wait(min([LONGEST_WAIT_S, *(request.due_at_s - now_s for request in self._open)]))
                 self._waker.clear()
                 self._reply_to_ended()
                 if (message := self._router.recv()) is not None:

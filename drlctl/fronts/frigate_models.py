@@ -58,6 +58,10 @@ class ReceivedModels:
         session = self._loaded[1]
         outputs = session.run({session.session.get_inputs()[0].name: tensor})
         height, width = tensor.shape[2:] if tensor.shape[1] == 3 else tensor.shape[1:3]
-        layout = "yolox" if model_type == "yolox" else "yolov8" if outputs[0].shape[-2] < outputs[0].shape[-1] else "yolov5"
+        if len(outputs) != 1:
+            raise InvalidModel(f"expected a model with one output, got {len(outputs)}; add it with `drlctl models add`")
+        layout = "yolox" if model_type == "yolox" else "yolov8"
+        if layout == "yolov8" and outputs[0].shape[-2] > outputs[0].shape[-1] > 4:  # Frigate takes the candidates on either axis
+            outputs = [outputs[0].swapaxes(-1, -2)]
         reading = Reading(boxes=layout, min_confidence=MIN_CONFIDENCE, max_overlap=MAX_OVERLAP)
         return find_objects(outputs, reading, (height, width)).tolist(), height, width

@@ -25,6 +25,7 @@ import uvicorn
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
@@ -36,6 +37,7 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
 """Paths that need no token."""
 MAX_ERROR_CHARS = 1000
+MAX_HEADER_BYTES = 1 << 16
 
 MAX_CONNECTIONS = 200
 """A further connection ends the oldest one, so that silent clients neither use up the daemon's files nor lock others out."""
@@ -123,7 +125,7 @@ class HttpStatus:
             _pages(health, token, host, more or {}, api),
             ssl_certfile=certificate,
             loop="asyncio",
-            http="h11",
+            http=_BoundedProtocol,
             ws="none",
             lifespan="off",
             log_config=None,
@@ -161,6 +163,27 @@ def parse_host_port(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+class _BoundedProtocol(HttpToolsProtocol):
+    """uvicorn's fast parser of HTTP, which by itself would keep headers of any length."""
+
+    _num_other_bytes = 0
+    """Received since the last part of a body, or the end of a request."""
+
+    def data_received(self, data: bytes) -> None:
+        self._num_other_bytes += len(data)
+        super().data_received(data)
+        if self._num_other_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
+            self.send_400_response(f"The headers have more than {MAX_HEADER_BYTES} bytes.")
+
+    def on_body(self, body: bytes) -> None:
+        self._num_other_bytes = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self._num_other_bytes = 0
+        super().on_message_complete()
+
+
 class _Listener(socket.socket):
     """A listening socket that ends the oldest of its connections if there are too many."""
 
@@ -170,6 +193,7 @@ class _Listener(socket.socket):
         self._accepted: list[socket.socket] = []
         try:
             self.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or else a body waits 40 ms behind its headers
             self.bind((host, port))
             self.listen(MAX_CONNECTIONS)
         except OSError:

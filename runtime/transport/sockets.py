@@ -424,7 +424,7 @@ class Waker:
     def clear(self) -> None:
         """Read all pending wake-ups."""
         try:
-            while self._reader.recv(4096):
+            while len(self._reader.recv(4096)) == 4096:
                 continue
         except BlockingIOError:
             return

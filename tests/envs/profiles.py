@@ -13,17 +13,19 @@ from drlctl.runtime.inference.difficulty import to_levels
 from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
+    Cores,
     DifficultyProfile,
     FileProfile,
     LinkProfile,
     LoadingProfile,
+    Machine,
     Overheads,
     Profile,
     VariantLoading,
     VariantProfile,
     write_levels,
 )
-from drlctl.runtime.topology import LinkConfig, Topology
+from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 HEADER_BYTES = 300
@@ -143,6 +145,17 @@ def _without_first_cut(codec: CodecProfile) -> CodecProfile:
     return msgspec.structs.replace(codec, encode_s=nothing_first(codec.encode_s), decode_s=nothing_first(codec.decode_s))
 
 
+def with_cores(profile: Profile, cores: Cores) -> Profile:
+    """The profile of machines with these cores."""
+    machines = {tier: Machine(full_model_s=profile.variants["fp32"].whole_s(tier), emulated=False, cores=cores) for tier in _SPEED}
+    return msgspec.structs.replace(profile, machines=machines)
+
+
+def unemulated(scenario: Scenario) -> Scenario:
+    """The scenario with tiers that are as in the profile."""
+    return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, **dict.fromkeys(_SPEED, TierConfig())))
+
+
 def with_loading(profile: Profile) -> Profile:
     """The profile with loading times: 40 ms for an fp32 variant's weights, 10 ms for a session, and 5 ms for each of its stages.
 
@@ -224,6 +237,7 @@ def make_observation(**changes: object) -> Observation:
         "radio_idle_s": 0.0,
         "trends": Trends(),
         "file_bytes": 0,
+        "tensor_bytes": 0,
         "max_similarity": 1.0,
         "difficulty": (),
         "job": None,

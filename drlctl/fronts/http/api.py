@@ -35,6 +35,7 @@ JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
 OPTIONS = ("deadline_s", "tenant", "stream", "max_similarity", "decision", "fresh", "bgr")
 """Those of RequestOptions that a query or the parameters of a request may have."""
+TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES
 MAX_JSON_BYTES = 16 << 20
 """A float picture of 224 x 224 takes 3 MB in JSON, and several times that while it is read."""
@@ -181,7 +182,7 @@ async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body
 
 def _options(given: Mapping[str, Any], manifest: Manifest, *, is_query: bool) -> RequestOptions:
     """Parameters may have further names, which are meant for other servers.  One that looks like a mistyped option is refused."""
-    for name in sorted(given.keys() - set(OPTIONS)):
+    for name in sorted(given.keys() - {*OPTIONS, *(() if is_query else TRITON_PARAMETERS)}):
         if is_query or (len(name) < 100 and similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
             raise InvalidInput(unknown_name("option", name[:100], OPTIONS))
     known = {name: given[name] for name in OPTIONS if name in given}

@@ -15,6 +15,7 @@ from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.runtime.messages import Decided, DecisionOrigin, DeviceReport, LinkView, Message, NodeTelemetry, Observation
+from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
@@ -42,6 +43,16 @@ def test_the_cost_of_a_request_uses_the_expected_error() -> None:
     error = model.expected_error[model.find(ended.decision)]
     assert RequestComparer(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
     assert RequestComparer(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
+
+
+@pytest.mark.parametrize(("factor", "ratio"), [(0.5, 0.5), (1.0, 1.0), (3.0, 1.0), (6.0, 2.0)])
+def test_any_time_between_all_threads_and_one_is_as_expected(factor: float, ratio: float) -> None:
+    model = replace(true_model(), tier_cores=(Cores(4, 3.0),) * 3)
+    index = next(index for index, each in enumerate(model.decisions) if each.cuts[0] == model.exit_ends[each.exit])
+    decision = model.decisions[index]
+    ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(factor * model.device_s[index], 0.0, 0.0))
+    expected_s, measured_s = RequestComparer(model).times(make_observation(), ended)["device"]
+    assert measured_s / expected_s == pytest.approx(ratio)
 
 
 def test_small_and_short_changes_are_no_drift() -> None:

@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from drlctl.commands.node import _pages
+from drlctl.commands.options import pages_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.serving import http_status
@@ -84,7 +84,7 @@ def test_local_pages_of_a_node_with_default_keys_need_the_token(tmp_path: Path, 
     """The node has keys because other hosts can reach it."""
     make_keys(tmp_path)
     monkeypatch.setenv("DRLCTL_KEYS", str(tmp_path))
-    assert _pages("127.0.0.1:0", "tcp://0.0.0.0:7000", None, None, False).keys == tmp_path
+    assert pages_config("127.0.0.1:0", None, None, False, "tcp://0.0.0.0:7000").keys == tmp_path
 
 
 @pytest.mark.slow

@@ -19,9 +19,18 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
 from drlctl.runtime.energy.model import RadioPower, RadioStates, request_energy_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
-from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.profile import Cores, Profile
 from tests.envs.observations import to_observation
-from tests.envs.profiles import HEADER_BYTES, make_fixed_scenario, make_observation, make_profile, make_rich_profile, with_files
+from tests.envs.profiles import (
+    HEADER_BYTES,
+    make_fixed_scenario,
+    make_observation,
+    make_profile,
+    make_rich_profile,
+    unemulated,
+    with_cores,
+    with_files,
+)
 
 MODEL = build_cost_model(make_profile(), make_fixed_scenario())
 PREDICTOR = Predictor(MODEL)
@@ -106,6 +115,32 @@ def test_a_file_is_sent_as_it_came_by_hand() -> None:
     assert latency_s((0, 7), "identity") == pytest.approx(link_s + (30_000 + 160) / 1e6 + (0.002 + 30_000 * 1e-7) / 6 + edge_s)
     encoding_s = 0.002 + 30_000 * 1e-7 + 0.003
     assert latency_s((0, 7), "webp30") == pytest.approx(link_s + encoding_s + (1500 + HEADER_BYTES) / 1e6 + 0.001 / 6 + edge_s)
+
+
+def test_pixels_are_sent_with_their_own_size_and_not_decoded() -> None:
+    """Against a file of the same size, they save the time and the energy of its decoding, except the part that every file takes."""
+    model = file_model(FILES)
+    file, pixels = (
+        Predictor(model).predict_one(make_observation(uplink__rate_bytes_per_s=1e6, **{kind: 150_000}))
+        for kind in ("file_bytes", "tensor_bytes")
+    )
+    on_device, on_edge = (model.find(decision) for decision in FILES.on_each_tier("fp32")[:2])
+    assert pixels.sending_s[on_edge] == file.sending_s[on_edge] == pytest.approx((150_000 + 160) / 1e6)
+    assert (file.latency_s - pixels.latency_s)[[on_device, on_edge]] == pytest.approx([150_000 * 1e-7, 150_000 * 1e-7 / 6])
+    joules = model.compute_power.above_idle_joules(150_000 * 1e-7)
+    assert (file.cost - pixels.cost)[on_device] == pytest.approx(4 * 150_000 * 1e-7 + 0.2 * joules)
+
+
+def test_several_cores_by_hand() -> None:
+    """A request that finds a backlog has one thread, and adds one core's share of that time to the backlog."""
+    model = build_cost_model(with_cores(make_profile(), Cores(4, 1.5)), unemulated(make_fixed_scenario()))
+    index = model.find(Decision(model="digits-cnn", variant="fp32", cuts=(7, 7), exit=2))
+    idle, busy = (Predictor(model).predict_one(make_observation(device__backlog_s=backlog_s)) for backlog_s in (0.0, 0.05))
+    alone_s = ALL_DEVICE_S + HEAD_S
+    assert (idle.latency_s[index], busy.latency_s[index]) == pytest.approx((BASE_S + alone_s, BASE_S + 0.05 + 1.5 * alone_s))
+    assert busy.device_s[index] == pytest.approx(0.05 + 1.5 * alone_s)
+    added_s = 1.5 * alone_s / 4
+    assert busy.imposed_s[index] == pytest.approx(15 * added_s * (0.05 + added_s / 2))
 
 
 def test_codecs_are_offered_where_they_have_an_effect() -> None:

@@ -22,12 +22,12 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.profile import Cores, Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate, draw_trace
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
-from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, with_difficulty, with_files
+from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, unemulated, with_cores, with_difficulty, with_files
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
 from tests.envs.simulation.compiled.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
@@ -158,6 +158,16 @@ def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_s
             raw, total = step.raw, total - step.reward.mean()
         costs.append(total / NUM_REQUESTS)
     return costs
+
+
+def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
+    """Latencies are the same if no request is refused.  Nodes learn the speed of single threads from their pace, so backlogs differ."""
+    scenario = unemulated(changed(workload__rate_per_s=30.0))
+    profile = with_cores(make_profile(scenario), Cores(3, 1.6))
+    patient = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S))
+    check(patient, profile, valid_decisions(profile), unlike=FUTURE)
+    compiled, by_nodes = mean_costs(scenario, profile, 16)
+    assert compiled == pytest.approx(by_nodes, rel=0.02)
 
 
 def test_both_agree_on_varied_episodes() -> None:

@@ -1,0 +1,1 @@
+"""Tests of the fronts: HTTP, Frigate and video."""

@@ -1,0 +1,43 @@
+"""Small models for the fronts, and a device that serves them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.inference.filter import FilterConfig
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.progress import silent
+from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.workflows.modelling.building import add_model
+from tests.drlctl.system.test_own_models import add, node
+from tests.drlctl.system.test_right_answers import write_detector
+from tests.runtime.node.test_process import serving
+
+
+@pytest.fixture(scope="package")
+def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """The folders of `tomatoes`, which finds red pixels, and of `net`, whose class is the largest of three numbers."""
+    folder = tmp_path_factory.mktemp("fronts")
+    with pytest.MonkeyPatch.context() as patch, contextlib.chdir(folder):
+        patch.setenv("DRLCTL_MODELS", str(folder / "models"))
+        write_detector(folder)
+        (folder / "net.onnx").rename("tomatoes.onnx")
+        return {"tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), silent).directory), "net": add()}
+
+
+def device_config(models: dict[str, Path]) -> NodeConfig:
+    topology = Topology(device=TierConfig(filter=FilterConfig(threshold=2.0, max_age_s=600.0)))
+    return replace(node("device", models["tomatoes"]), model_dirs=tuple(map(str, models.values())), topology=topology)
+
+
+@pytest.fixture(scope="module")
+def device(models: dict[str, Path]) -> Iterator[str]:
+    """The address of a device with both models and a frame filter."""
+    with serving(device_config(models)) as running:
+        yield running.address

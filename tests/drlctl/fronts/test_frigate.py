@@ -1,0 +1,156 @@
+"""Tests of the detector for Frigate, with the requests of its plugin."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import zmq
+from msgspec.structs import replace
+
+from drlctl.fronts.frigate import FrigateConfig, FrigateServer, to_picture
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.node.launch import launch_node
+from drlctl.system.client import Client
+from tests.drlctl.fronts.conftest import device_config
+from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.drlctl.processes import ENVIRONMENT, until
+
+pytestmark = pytest.mark.timed
+
+FOUND = [1, 1, 8 / 64, 16 / 64, 40 / 64, 32 / 64]
+"""Class, score, y1, x1, y2, x2."""
+FLOATS = tomato().transpose(2, 0, 1)[None] / np.float32(255)
+READY = {"model_available": True, "model_loaded": True}
+
+
+class Plugin:
+    """A REQ socket that asks as Frigate does."""
+
+    def __init__(self, socket: zmq.Socket[bytes]) -> None:
+        self.socket = socket
+
+    def ask(self, header: dict[str, Any], *content: bytes) -> bytes:
+        self.socket.send_multipart([json.dumps(header).encode(), *content])
+        (reply,) = self.socket.recv_multipart()
+        return reply
+
+    def handshake(self, name: str = "tomatoes.onnx") -> Any:
+        return json.loads(self.ask({"model_request": True, "model_name": name}))
+
+    def detect(self, tensor: np.ndarray = FLOATS, model_type: str = "yologeneric") -> list[list[float]]:
+        """The rows that are not zeros."""
+        reply = self.ask({"shape": tensor.shape, "dtype": tensor.dtype.name, "model_type": model_type}, tensor.tobytes())
+        return [row for row in np.frombuffer(reply, np.float32).reshape(20, 6).tolist() if any(row)]
+
+
+@contextlib.contextmanager
+def plugin_for(address: str) -> Iterator[Plugin]:
+    with zmq.Context() as context, context.socket(zmq.REQ) as socket:
+        socket.setsockopt(zmq.RCVTIMEO, int(LIMIT_S * 1000))
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.connect(address)
+        yield Plugin(socket)
+
+
+@contextlib.contextmanager
+def detector(device: str, timeout_s: float = 9.0, **settings: Any) -> Iterator[Plugin]:
+    with Client(device) as client:
+        server = FrigateServer(FrigateConfig(listen="tcp://127.0.0.1:*", timeout_s=timeout_s, **settings), client)
+        thread = threading.Thread(target=server.run)
+        thread.start()
+        try:
+            with plugin_for(server.address) as plugin:
+                yield plugin
+        finally:
+            server.stop()
+            thread.join()
+
+
+def test_every_form_of_a_frame_gives_the_same_row(device: str) -> None:
+    """The last frame is larger than a part of drlctl's own messages, and than the model's input."""
+    large = FLOATS.repeat(10, 2).repeat(10, 3)
+    with detector(device) as plugin:
+        assert plugin.handshake() == READY
+        for tensor in (FLOATS, 255 * FLOATS, tomato()[None], tomato()[:, :, None], tomato()[..., None], large):
+            assert plugin.detect(tensor) == [pytest.approx(FOUND)]
+        assert plugin.detect(0 * FLOATS) == []
+
+
+def test_floats_become_the_bytes_that_they_were_made_of(models: dict[str, Path]) -> None:
+    manifest = load_manifest(models["tomatoes"])
+    pixels = np.random.default_rng(0).integers(0, 256, (32, 48, 3), np.uint8)
+    np.testing.assert_array_equal(to_picture(pixels.transpose(2, 0, 1)[None].astype(np.float32) / 255, manifest), pixels)
+    takes_levels = replace(manifest, pictures=replace(manifest.pictures, scale=1.0))
+    np.testing.assert_array_equal(to_picture((pixels % 2).astype(np.float32), takes_levels), pixels % 2)
+
+
+def test_broken_requests_get_no_objects(device: str, caplog: pytest.LogCaptureFixture) -> None:
+    with detector(device) as plugin:
+        for parts in ([b"no JSON"], [b"{}"], [b'{"shape": [1, 3, 9999, 9999]}', b"1"], [b'{"dtype": "object"}', b"1"], [b"{}"] * 3):
+            plugin.socket.send_multipart(parts)
+            assert plugin.socket.recv_multipart() == [bytes(480)]
+        assert plugin.detect(np.nan * FLOATS) == []
+        assert plugin.detect() == [pytest.approx(FOUND)]
+    assert caplog.text.count("requests of Frigate have failed") == 1
+
+
+@pytest.mark.parametrize("name", ["pears.onnx", "net.onnx"])
+def test_another_model_is_refused_unless_one_is_named(device: str, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    with detector(device) as plugin:
+        assert plugin.handshake(name) == {"model_available": True, "model_loaded": False}
+        assert json.loads(plugin.ask({"model_data": True, "model_name": name}, b"a file")) == {"model_saved": False, "model_loaded": False}
+    assert "Frigate's model is refused" in caplog.text
+    with detector(device, model="tomatoes") as plugin:
+        assert (plugin.handshake(name), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+
+
+def test_a_file_runs_at_once_if_the_operator_allows_it(device: str, models: dict[str, Path], tmp_path: Path) -> None:
+    content = (models["net"].parents[1] / "tomatoes.onnx").read_bytes()
+    header = {"model_data": True, "model_name": "../../escaped.onnx"}
+    with detector(device, received=tmp_path / "a" / "b") as plugin:
+        assert plugin.handshake(header["model_name"])["model_available"] is False
+        assert json.loads(plugin.ask(header, b"no model"))["model_loaded"] is False
+        assert json.loads(plugin.ask(header, content)) == {"model_saved": True, "model_loaded": True}
+        assert (plugin.handshake(header["model_name"]), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+        assert plugin.detect(model_type="dfine") == []
+    assert [path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*.onnx")] == ["a/b/frigate.onnx"]
+
+
+def test_frigate_gets_replies_before_the_device_starts_and_while_it_hangs(models: dict[str, Path], tmp_path: Path) -> None:
+    address = f"ipc://{tmp_path}/device"
+    with detector(address, timeout_s=0.5) as plugin:
+        assert (plugin.handshake(), plugin.detect()) == (READY, [])
+        device = launch_node(replace(device_config(models), listen=address, exit_with_parent=True), tmp_path)
+        try:
+            until(lambda: plugin.detect() != [], LIMIT_S)
+            device.signal(signal.SIGSTOP)
+            until(lambda: plugin.detect() == [], LIMIT_S)
+            device.signal(signal.SIGCONT)
+            until(lambda: plugin.detect() != [], LIMIT_S)
+        finally:
+            device.stop()
+
+
+def test_the_command_serves_until_sigterm_and_only_this_host(device: str, tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match="has no keys"):
+        FrigateConfig(listen="tcp://0.0.0.0:5555")
+    command = [sys.executable, "-m", "drlctl", "frigate", "--address", device, "--listen", f"ipc://{tmp_path}/frigate", "--timeout", "9"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as server:
+        try:
+            assert server.stdout is not None
+            with plugin_for(json.loads(server.stdout.readline())["address"]) as plugin:
+                assert (plugin.handshake(), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+        finally:
+            server.terminate()
+    assert server.returncode == 0

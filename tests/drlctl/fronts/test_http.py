@@ -1,0 +1,287 @@
+"""Tests of the HTTP front with Triton's client, curl, a browser and broken requests."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import numpy as np
+import onnxruntime as ort
+import psutil
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from drlctl.envs.scenario import load_scenario
+from drlctl.fronts.http import api
+from drlctl.fronts.http.front import HttpFront
+from drlctl.fronts.http.protocol import DATATYPES
+from drlctl.runtime.keys.keyring import make_keys, read_token
+from drlctl.runtime.profiling.profile import save_profile
+from drlctl.serving.http_status import PagesConfig
+from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
+from tests.drlctl.processes import ENVIRONMENT, until
+from tests.drlctl.serving.controller.test_page import browser  # noqa: F401  # a fixture
+from tests.drlctl.serving.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
+from tests.drlctl.system.test_up import SCENARIO, up
+from tests.envs.profiles import make_profile
+
+pytestmark = pytest.mark.timed
+
+PICTURES = "/v2/models/tomatoes/infer"
+NUMBERS = "/v2/models/net/infer"
+SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
+X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
+
+
+@pytest.fixture(scope="module")
+def front(device: str) -> Iterator[str]:
+    """HOST:PORT of a front."""
+    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as running:
+        assert ask(urlsplit(running.address).netloc, "/v2/health/ready")[0] == 503
+        running.open(device, ["tomatoes", "net"])
+        yield urlsplit(running.address).netloc
+
+
+@pytest.fixture
+def triton() -> Any:
+    return pytest.importorskip("tritonclient.http", reason="needs the extra `dev`")
+
+
+def ask(place: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> tuple[int, Any]:
+    """The status and the JSON of the response.  A dict is sent as JSON, and no body by GET."""
+    with contextlib.closing(http.client.HTTPConnection(place, timeout=LIMIT_S)) as connection:
+        connection.request("GET" if body is None else "POST", path, json.dumps(body) if isinstance(body, dict) else body, headers or {})
+        response = connection.getresponse()
+        text = response.read()
+        return response.status, json.loads(text[: int(response.getheader(api.JSON_LENGTH, len(text)))])
+
+
+def curl(*arguments: object) -> Any:
+    if shutil.which("curl") is None:
+        pytest.skip("needs curl on the PATH")
+    return json.loads(subprocess.check_output(["curl", "--silent", "--noproxy", "*", *map(str, arguments)], timeout=LIMIT_S))
+
+
+@pytest.mark.parametrize("is_binary", [True, False])
+def test_tritons_client_gets_the_outputs_of_the_untouched_file(front: str, models: dict[str, Path], triton: Any, is_binary: bool) -> None:
+    values = (tomato().transpose(2, 0, 1)[None] / 255).astype(np.float32)
+    (expected,) = ort.InferenceSession(models["net"].parents[1] / "tomatoes.onnx").run(None, {"x": values})
+    with triton.InferenceServerClient(front) as client:
+        assert (client.is_server_live(), client.is_server_ready(), client.is_model_ready("tomatoes", "1")) == (True, True, True)
+        assert not client.is_model_ready("pears")
+        assert "binary_tensor_data" in client.get_server_metadata()["extensions"]
+        assert client.get_model_config("tomatoes")["max_batch_size"] == 0
+        described = client.get_model_metadata("tomatoes")
+        assert described["inputs"] == [{"name": "x", "datatype": "FP32", "shape": [1, 3, 64, 64]}]
+        tensor = triton.InferInput("x", [1, 3, 64, 64], "FP32").set_data_from_numpy(values, is_binary)
+        wanted = triton.InferRequestedOutput("y", is_binary)
+        result = client.infer("tomatoes", [tensor], outputs=[wanted], request_id="mine", timeout=int(LIMIT_S * 1e6), priority=1)
+    np.testing.assert_allclose(result.as_numpy("y"), expected, rtol=1e-6)
+    response = result.get_response()
+    assert (response["id"], [response["model_version"]]) == ("mine", described["versions"])
+    assert (response["parameters"]["computed_on"], response["parameters"]["variant"]) == ("device", "fp32")
+
+
+def test_tritons_client_sends_files_and_gets_classes_and_errors(front: str, triton: Any) -> None:
+    file = triton.InferInput("x", [1], "BYTES").set_data_from_numpy(np.array([as_png(tomato())], object))
+    numbers = triton.InferInput("x", [1, 3], "FP32").set_data_from_numpy(np.float32([[1, 3, 2]]))
+    with triton.InferenceServerClient(front) as client:
+        assert client.infer("tomatoes", [file]).as_numpy("y").ravel()[:4].tolist() == [24, 24, 16, 32]
+        classes = client.infer("net", [numbers], outputs=[triton.InferRequestedOutput("y", class_count=2)]).as_numpy("y")
+        assert classes.tolist() == [b"15.000000:1:green", b"10.000000:2:blue"]
+        with pytest.raises(triton.InferenceServerException, match="deadline") as late:
+            client.infer("net", [numbers], timeout=1)
+    assert late.value.status() == "504"
+
+
+def test_curl_gets_boxes_and_a_stream_repeats_them(front: str, tmp_path: Path) -> None:
+    (tmp_path / "a.png").write_bytes(as_png(tomato()))
+    first, second = (curl("--data-binary", f"@{tmp_path}/a.png", f"{front}{PICTURES}?stream=door&deadline_s=30") for _ in range(2))
+    assert [(one["name"], one["corners"]) for one in first["objects"]] == [("tomato", list(CORNERS))]
+    assert second["objects"] == first["objects"]
+    assert [one["parameters"]["reused"] for one in (first, second)] == ["no", "filter-unchanged"]
+
+
+def test_json_may_be_nested_and_may_have_a_file(front: str) -> None:
+    status, answer = ask(front, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
+    assert (status, answer["outputs"]) == (200, [{"name": "y", "datatype": "FP32", "shape": [1, 3], "data": [5, 2.5, 10]}])
+    file = {"name": "x", "shape": [1], "datatype": "BYTES", "data": [base64.b64encode(as_png(tomato())).decode()]}
+    assert ask(front, PICTURES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
+
+
+GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
+NAN = json.dumps({"inputs": [X | {"parameters": {"binary_data_size": 12}}]}).encode()
+REFUSED = {
+    "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
+    "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", GOOD, {}),
+    "method": (405, "expected POST", NUMBERS, None, {}),
+    "no picture": (400, "not a picture", PICTURES, b"text", {}),
+    "half a picture": (400, "not a picture", PICTURES, as_png(tomato())[:-60], {}),
+    "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
+    "texts as numbers": (400, "type str", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
+    "wrong shape": (400, "must be float32[1, 3]", NUMBERS, {"inputs": [X | {"shape": [3, 1], "data": [1, 2, 3]}]}, {}),
+    "NaN": (400, "no finite answer", NUMBERS, NAN + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(NAN))}),
+    "missing bytes": (400, "only 0 bytes", NUMBERS, NAN, {}),
+    "mistyped privacy limit": (400, "did you mean", NUMBERS, GOOD | {"parameters": {"max_similarty": 0}}, {}),
+    "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
+    "no edge": (503, "no reachable node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
+    "announced size": (413, "at most", NUMBERS, b"", {"Content-Length": str(1 << 40)}),
+    "compressed": (415, "compressed", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
+    "another origin": (403, "another origin", NUMBERS, GOOD, {"Origin": "http://evil.example"}),
+    "another port": (403, "another origin", NUMBERS, GOOD, {"Sec-Fetch-Site": "same-site"}),
+    "rebound name": (421, "IP address", NUMBERS, GOOD, {"Host": "evil.example", "Origin": "http://evil.example"}),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_failure_has_its_status_and_reason(front: str, name: str) -> None:
+    status, text, *request = REFUSED[name]
+    got, answer = ask(front, *request)
+    assert (got, text in answer["error"]) == (status, True), answer
+
+
+def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "MAX_BODY_BYTES", 1000)
+    assert ask(front, PICTURES, iter([bytes(600), bytes(600)]))[0] == 413
+    monkeypatch.setattr(api, "MAX_HELD_BYTES", 500)
+    assert ask(front, PICTURES, bytes(600))[0] == 503
+    assert ask(front, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
+    host, port = front.split(":")
+    with socket.create_connection((host, int(port)), LIMIT_S) as endless:
+        endless.sendall(b"GET /v2 HTTP/1.1\r\nX: " + b"a" * 70_000)
+        assert endless.recv(100).startswith(b"HTTP/1.1 400")
+
+
+ANY_JSON = st.recursive(
+    st.none() | st.booleans() | st.integers(-(2**70), 2**70) | st.floats() | st.text(max_size=5),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner, max_size=2),
+    max_leaves=6,
+)
+
+
+def mostly(*usual: Any) -> st.SearchStrategy[Any]:
+    return st.integers(0, 9).flatmap(lambda turn: st.one_of(*usual) if turn else ANY_JSON)
+
+
+TENSORS = st.fixed_dictionaries(
+    {
+        "name": mostly(st.just("x")),
+        "shape": mostly(st.just([1, 3]), st.lists(st.integers(0, 3), max_size=5)),
+        "datatype": mostly(st.just("FP32"), st.sampled_from(list(DATATYPES))),
+    },
+    optional={
+        "data": mostly(st.lists(mostly(st.floats(), st.integers(0, 300)), min_size=3, max_size=3)),
+        "parameters": mostly(st.fixed_dictionaries({"binary_data_size": mostly(st.just(12))})),
+    },
+)
+OUTPUTS = st.fixed_dictionaries(
+    {"name": mostly(st.just("y")), "parameters": st.dictionaries(st.sampled_from(["binary_data", "classification"]), ANY_JSON)}
+)
+REQUESTS = st.fixed_dictionaries(
+    {"inputs": mostly(st.lists(TENSORS, min_size=1, max_size=1), st.lists(TENSORS, max_size=2))},
+    optional={
+        "id": mostly(st.text(max_size=3)),
+        "outputs": mostly(st.lists(OUTPUTS, max_size=2)),
+        "parameters": st.dictionaries(st.sampled_from([*api.OPTIONS, *api.TRITON_PARAMETERS]), ANY_JSON, max_size=1),
+    },
+)
+
+
+@settings(max_examples=500, deadline=None)
+@given(st.sampled_from([NUMBERS, PICTURES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
+def test_no_request_gives_status_500(front: str, path: str, request: dict[str, Any], binary: bytes) -> None:
+    text = json.dumps(request).encode()
+    status, answer = ask(front, path, text + binary, {api.JSON_LENGTH: str(len(text))})
+    assert status in (200, 400, 503, 504), answer
+    assert ("error" in answer) == (status != 200)
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.integers(0, 200), st.binary(min_size=1, max_size=4))
+def test_no_damaged_picture_gives_status_500(front: str, at: int, damage: bytes) -> None:
+    file = as_png(tomato())
+    assert ask(front, f"{PICTURES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
+
+
+def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Path, certificate: Path) -> None:  # noqa: F811
+    """It listens on all interfaces, as on a real host."""
+    make_keys(tmp_path / "keys")
+    (tmp_path / "a.png").write_bytes(as_png(tomato()))
+    options = ("--keys", tmp_path / "keys", "--certificate", certificate, "--listen", "tcp://0.0.0.0:*", "--http", "localhost:0")
+    command = [sys.executable, "-m", "drlctl", "node", "--tier", "device", "--model-dir", models["tomatoes"], *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as node:
+        try:
+            assert node.stdout is not None
+            address = json.loads(node.stdout.readline())["http"]
+            request = ("--cacert", certificate, "--data-binary", f"@{tmp_path}/a.png", f"{address}{PICTURES}?deadline_s=30")
+            assert "token" in curl(*request)["error"]
+            assert curl("--oauth2-bearer", read_token(tmp_path / "keys"), *request)["objects"][0]["corners"] == list(CORNERS)
+            assert curl("--cacert", certificate, f"{address}/v2/health/live") == {"live": True}
+        finally:
+            node.terminate()
+    assert node.returncode == 0
+
+
+@contextlib.contextmanager
+def with_controller(folder: Path) -> Iterator[Any]:
+    """`drlctl up` for digits, with a profile by which the device is much slower than the edge."""
+    (folder / "real.toml").write_text(SCENARIO)
+    save_profile(make_profile(load_scenario(folder / "real.toml")), folder / "profile.json")
+    with up(folder / "real.toml", folder / "running.json", "--profile", str(folder / "profile.json"), "--max-drift", "inf") as running:
+        yield running
+
+
+def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model: Path, tmp_path: Path, triton: Any) -> None:
+    file = triton.InferInput("image", [1], "BYTES").set_data_from_numpy(np.array([SEVEN.read_bytes()], object))
+    with with_controller(tmp_path) as running, triton.InferenceServerClient(urlsplit(running.ready["page"]).netloc) as client:
+
+        def is_on_device() -> bool:
+            result = client.infer("digits-cnn", [file], timeout=int(LIMIT_S * 1e6))
+            assert result.as_numpy(result.get_response()["outputs"][0]["name"]).argmax() == 7
+            return bool(result.get_response()["parameters"]["computed_on"] == "device")
+
+        until(lambda: not is_on_device(), LIMIT_S)
+        launcher = psutil.Process(running.process.pid)
+        for child in launcher.children():
+            if child.pid == running.ready["pids"]["edge"] or "serve" in child.cmdline():
+                child.send_signal(signal.SIGKILL)
+        until(is_on_device, LIMIT_S)
+        until(lambda: not is_on_device(), LIMIT_S)
+        assert curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer")["answer"] == "7"
+        until(lambda: "decisions" in ask_if_json(running.ready["page"], "/status"), LIMIT_S)
+
+
+def ask_if_json(address: str, path: str) -> Any:
+    """The JSON of a page; empty while the page is a text."""
+    with contextlib.suppress(json.JSONDecodeError):
+        return ask(urlsplit(address).netloc, path)[1]
+    return {}
+
+
+def test_the_live_page_answers_a_picture_and_another_page_cannot(digits_model: Path, tmp_path: Path, front: str, browser: Any) -> None:  # noqa: F811
+    with with_controller(tmp_path) as running:
+        page = browser.new_page()
+        page.goto(running.ready["page"])
+        page.set_input_files("#try input", SEVEN)
+        page.wait_for_selector("#answer .share")
+        assert page.inner_text("#answer .share span") == "7"
+        assert "Computed on" in page.inner_text("#answer")
+        page.wait_for_selector("#requests button")
+        page.goto(f"http://{front}/livez")
+        with page.expect_response("**/infer") as refused:
+            page.evaluate(
+                "url => fetch(url, {method: 'POST', mode: 'no-cors', body: 'a'})", f"{running.ready['page']}/v2/models/digits-cnn/infer"
+            )
+        assert refused.value.status == 403
