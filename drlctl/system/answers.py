@@ -91,7 +91,7 @@ class Overloaded(RequestFailed):
 
 
 class InputRefused(RequestFailed, InvalidInput):
-    """A node could not use the input, such as a damaged picture."""
+    """A node could not use the input, such as a damaged picture.  If it made the outputs NaN or infinite, `answer.tensors` has them."""
 
 
 class NodeLost(RequestFailed, PeerLost):
@@ -109,12 +109,13 @@ _ERRORS: dict[Status, type[RequestFailed]] = {
 
 def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, emulated: bool) -> Answer:
     """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model."""
+    is_read = outcome.status == "ok" and bool(outputs)
     try:
         answer = Answer(
             answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
-            classes=_most_likely(outputs, manifest) if outputs else (),
-            objects=_objects(outputs, manifest, sent) if outputs else (),
+            classes=_most_likely(outputs, manifest) if is_read else (),
+            objects=_objects(outputs, manifest, sent) if is_read else (),
             tensors=_by_name(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,

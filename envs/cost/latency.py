@@ -164,7 +164,7 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
 def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
     """The change of the linear terms for each byte by which a picture file is larger than the mean, float64 [LINEAR, V, COLUMNS].
 
-    `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
+    `facts`: `CostModel.per_file_byte`, or other changes of the same facts.
     The imposed delays are quadratic in the size, and this is their derivative at the mean.
     """
     mean = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}

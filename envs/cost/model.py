@@ -51,15 +51,17 @@ class PredictedExit(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidProfile(f"the error rate of {self.variant}, exit {self.exit}, must be in 0..1, got {self.error}")
 
 
-class FileInputs(msgspec.Struct, frozen=True, kw_only=True):
+class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Inputs that are picture files of different sizes.  The cost model has the costs of a file of mean size."""
 
     mean_bytes: float
     decode_s_per_byte: tuple[float, float, float]
     """Seconds per byte to decode a file on device, edge and cloud."""
+    decode_s: tuple[float, float, float] | None = None
+    """Further seconds for a file of any size; None: unknown."""
 
     def __post_init__(self) -> None:
-        if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte)):
+        if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte, *(self.decode_s or ()))):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
 
 
@@ -264,6 +266,16 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return change
 
     @cached_property
+    def per_file(self) -> dict[str, np.ndarray]:
+        """The same facts -> float64 [V]: the part that is for decoding a file of any size, and that tensors do not need."""
+        part = {name: np.zeros(self.num_exit_paths) for name in self.per_file_byte}
+        if self.files is not None and self.files.decode_s is not None:
+            for exit_path, owner in enumerate(self.exit_path_decision):
+                tier = decoding_tier(self.decisions[owner])
+                part[f"{TIERS[tier]}_s"][exit_path] = self.files.decode_s[tier]
+        return part
+
+    @cached_property
     def known_similarity(self) -> np.ndarray:
         """float64 [D]: `similarity`, and without measurements 0 for decisions that send nothing, else 1."""
         if self.similarity:
@@ -276,7 +288,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         files = self.files
         if files is not None:
             per_byte = tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s_per_byte, strict=True))
-            files = msgspec.structs.replace(files, decode_s_per_byte=per_byte)
+            fixed = files.decode_s and tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s, strict=True))
+            files = msgspec.structs.replace(files, decode_s_per_byte=per_byte, decode_s=fixed)
         return msgspec.structs.replace(self, files=files, **times)
 
     def restrict(self, decisions: Sequence[Decision]) -> CostModel:
@@ -406,8 +419,8 @@ def _similarity(profile: Profile, decisions: Sequence[Decision]) -> tuple[float,
 def _files(profile: Profile, split: str) -> FileInputs | None:
     if profile.files is None:
         return None
-    device_s, edge_s, cloud_s = (profile.files.decode_s[tier][1] for tier in TIERS)
-    return FileInputs(mean_bytes=profile.files.mean_bytes(split), decode_s_per_byte=(device_s, edge_s, cloud_s))
+    fixed_s, per_byte_s = zip(*(profile.files.decode_s[tier] for tier in TIERS), strict=True)
+    return FileInputs(mean_bytes=profile.files.mean_bytes(split), decode_s_per_byte=per_byte_s, decode_s=fixed_s)
 
 
 def _load_s(profile: Profile, decision: Decision) -> tuple[float, float, float]:

@@ -185,7 +185,8 @@ class Predictor:
         if self._files is not None and timeline.more_bytes is not None:
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
             if raw.tensor_bytes is not None:  # they are sent like a file of that size, but not decoded
-                timeline.linear -= self._files.decoding @ (timeline.inputs.columns * raw.tensor_bytes)
+                for decoding, amounts in zip(self._files.decoding, _decoded(raw.tensor_bytes), strict=True):
+                    timeline.linear -= decoding @ (timeline.inputs.columns * amounts)
         timeline.tensor_bytes = raw.tensor_bytes
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
@@ -230,7 +231,7 @@ class Predictor:
         quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
         if timeline.tensor_bytes is None:
             return quantities
-        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules[:, None] * timeline.tensor_bytes)
+        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ _decoded(timeline.tensor_bytes))
 
     def exit_path_errors(self, raw: RawState) -> FloatArray | None:
         """[V, N]: P(wrong) of every exit path for each input; None if the states have no difficulty.
@@ -293,11 +294,12 @@ class _FileEffects:
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
         self.linear: FloatArray = file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
-        decoding = change | {"uplink_bytes": nothing, "wan_bytes": nothing}
-        self.decoding: FloatArray = file_terms(cost_model, decoding).reshape(-1, len(COLUMNS)).astype(dtype)
-        """The part of `linear` that is for decoding."""
         device = cost_model.compute_power, cost_model.radio_power
-        self.decoding_joules: Any = request_energy_joules(*device, change["device_s"], nothing, nothing, nothing)
+        parts = cost_model.per_file, change | {"uplink_bytes": nothing, "wan_bytes": nothing}
+        self.decoding = [file_terms(cost_model, part).reshape(-1, len(COLUMNS)).astype(dtype) for part in parts]
+        """The linear terms of decoding: for each file, and for each byte."""
+        self.decoding_joules = np.transpose([request_energy_joules(*device, part["device_s"], nothing, nothing, nothing) for part in parts])
+        """[V, 2], likewise."""
         joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
         self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
@@ -309,6 +311,11 @@ class _FileEffects:
         """[N]; None if the states have no sizes of pictures."""
         input_bytes = raw.input_bytes
         return None if input_bytes is None else input_bytes - self._mean_bytes
+
+
+def _decoded(tensor_bytes: FloatArray) -> FloatArray:
+    """[2, N]: the files and the bytes that would be decoded if the tensors were files."""
+    return np.stack([np.sign(tensor_bytes), tensor_bytes])
 
 
 def _without_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:

@@ -27,7 +27,7 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, similar_name, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.serving.http_status import api_error
-from drlctl.system.answers import Answer, DeadlineMissed, Overloaded
+from drlctl.system.answers import Answer, DeadlineMissed, InputRefused, Overloaded
 from drlctl.system.client import AsyncClient
 from drlctl.system.submitter import RequestOptions
 
@@ -176,7 +176,12 @@ async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body
         raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
     asked, data = read_request(*parts) if json_bytes <= QUICK_JSON_BYTES else await asyncio.to_thread(read_request, *parts)
-    answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
+    try:
+        answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
+    except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
+        answer = exc.answer
+        if len(answer.tensors) != len(manifest.output_names):
+            raise
     return _tensor_response(answer, manifest, asked)
 
 
@@ -213,8 +218,9 @@ def _file_response(answer: Answer, manifest: Manifest) -> Response:
 
 def _tensor_response(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
     outputs = encode_outputs(answer.tensors, asked, manifest.classes)
+    warning = {"warning": answer.outcome.message} if answer.outcome.status != "ok" else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": circumstances(answer)}
+    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": circumstances(answer) | warning}
     if not outputs.binary:
         return _json(described)
     text = msgspec.json.encode(described)

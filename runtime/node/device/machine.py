@@ -293,12 +293,12 @@ class DeviceMachine:
                 return []
             self.outcomes.backup_ended(request, request.overdue, at_s)
             request = request.overdue
+        outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
         if answer is None and request.has_own_floats:
-            return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s)]
+            return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s, output=outputs)]
         if answer is None:
             return [self._answer(request, "internal", "the exit's answer has the wrong size or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
-        outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
         self.intake.answered(request, answer, outputs)
         return [self._answer(request, "ok", "", at_s, answer, outputs)]
 

@@ -122,7 +122,7 @@ def test_json_may_be_nested_and_may_have_a_file(front: str) -> None:
 
 
 GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
-NAN = json.dumps({"inputs": [X | {"parameters": {"binary_data_size": 12}}]}).encode()
+BINARY = json.dumps({"inputs": [X | {"parameters": {"binary_data_size": 12}}]}).encode()
 REFUSED = {
     "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
     "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", GOOD, {}),
@@ -132,8 +132,7 @@ REFUSED = {
     "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
     "texts as numbers": (400, "type str", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
     "wrong shape": (400, "must be float32[1, 3]", NUMBERS, {"inputs": [X | {"shape": [3, 1], "data": [1, 2, 3]}]}, {}),
-    "NaN": (400, "no finite answer", NUMBERS, NAN + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(NAN))}),
-    "missing bytes": (400, "only 0 bytes", NUMBERS, NAN, {}),
+    "missing bytes": (400, "only 0 bytes", NUMBERS, BINARY, {}),
     "mistyped privacy limit": (400, "did you mean", NUMBERS, GOOD | {"parameters": {"max_similarty": 0}}, {}),
     "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
     "no edge": (503, "no reachable node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
@@ -150,6 +149,12 @@ def test_a_failure_has_its_status_and_reason(front: str, name: str) -> None:
     status, text, *request = REFUSED[name]
     got, answer = ask(front, *request)
     assert (got, text in answer["error"]) == (status, True), answer
+
+
+def test_outputs_that_are_not_finite_come_with_a_warning(front: str) -> None:
+    status, answer = ask(front, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
+    assert (status, answer["outputs"][0]["data"]) == (200, [None] * 3)
+    assert "no finite answer" in answer["parameters"]["warning"]
 
 
 def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatch: pytest.MonkeyPatch) -> None:

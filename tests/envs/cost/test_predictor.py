@@ -118,17 +118,18 @@ def test_a_file_is_sent_as_it_came_by_hand() -> None:
 
 
 def test_pixels_are_sent_with_their_own_size_and_not_decoded() -> None:
-    """Against a file of the same size, they save the time and the energy of its decoding, except the part that every file takes."""
+    """Against a file of the same size, they save the time and the energy of its decoding."""
     model = file_model(FILES)
     file, pixels = (
         Predictor(model).predict_one(make_observation(uplink__rate_bytes_per_s=1e6, **{kind: 150_000}))
         for kind in ("file_bytes", "tensor_bytes")
     )
+    decode_s = 0.002 + 150_000 * 1e-7
     on_device, on_edge = (model.find(decision) for decision in FILES.on_each_tier("fp32")[:2])
     assert pixels.sending_s[on_edge] == file.sending_s[on_edge] == pytest.approx((150_000 + 160) / 1e6)
-    assert (file.latency_s - pixels.latency_s)[[on_device, on_edge]] == pytest.approx([150_000 * 1e-7, 150_000 * 1e-7 / 6])
-    joules = model.compute_power.above_idle_joules(150_000 * 1e-7)
-    assert (file.cost - pixels.cost)[on_device] == pytest.approx(4 * 150_000 * 1e-7 + 0.2 * joules)
+    assert (file.latency_s - pixels.latency_s)[[on_device, on_edge]] == pytest.approx([decode_s, decode_s / 6])
+    joules = model.compute_power.above_idle_joules(decode_s)
+    assert (file.cost - pixels.cost)[on_device] == pytest.approx(4 * decode_s + 0.2 * joules)
 
 
 def test_several_cores_by_hand() -> None:
