@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import json
 import math
+import multiprocessing
 import os
 import subprocess
 import tempfile
@@ -24,7 +25,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import mlperf_loadgen as loadgen
 
@@ -32,19 +33,24 @@ import drlctl
 from benchmarks.peers import DRLCTL, add_model
 
 BOUND_S = 0.3
+INVALID = 3
+"""Exit code of an invalid run."""
 SCENARIO = f"""extends = "cellular"
 name = "loadgen"
 model = "bench"
 techniques.picture_codecs = []
 workload.deadline_s = {BOUND_S}
 [topology]
+uplink.rate.median_bytes_per_s = 1_875_000  # the 15 Mbit/s of the measured drives behind the scenario `grocery`
 device.full_model_s = 0.06
 edge.full_model_s = 0.02
 cloud.full_model_s = 0.02
 """
 LOWEST_PER_S, HIGHEST_PER_S, NUM_STEPS = 4.0, 64.0, 5
-MIN_QUERIES, MIN_DURATION_S = 662, 30
-"""With so many queries, LoadGen's test of the 99th percentile allows one late answer."""
+MIN_QUERIES, MIN_DURATION_S = 1001, 30
+"""With so many queries, LoadGen's test of the 99th percentile allows three late answers."""
+HOPELESS_SHARE = 0.01
+"""A run ends early when so many of its queries have failed."""
 
 
 @contextmanager
@@ -68,6 +74,7 @@ class Server:
         self._expected = expected
         self._decision = decision
         self.num_queries = self.num_failed = 0
+        self._most_failed = math.inf
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
         asyncio.run_coroutine_threadsafe(self._client.describe(), self._loop).result()
@@ -85,11 +92,18 @@ class Server:
             is_right = False
         if not is_right:
             self.num_failed += 1
+            if self.num_failed > self._most_failed:
+                self.end(is_valid=False)
             await asyncio.sleep(began_s + 1.01 * BOUND_S - time.perf_counter())
         loadgen.QuerySamplesComplete([loadgen.QuerySampleResponse(query_id, 0, 0)])
 
-    def is_valid(self, per_s: float, work: Path) -> bool:
-        """Run LoadGen once, and close the client."""
+    def end(self, *, is_valid: bool) -> NoReturn:
+        """End this process, which is the only way to stop LoadGen."""
+        print(f"{'valid' if is_valid else 'INVALID'}, {self.num_failed} of {self.num_queries} failed", flush=True)
+        os._exit(0 if is_valid else INVALID)
+
+    def run(self, per_s: float, work: Path) -> NoReturn:
+        self._most_failed = HOPELESS_SHARE * max(MIN_QUERIES, MIN_DURATION_S * per_s)
         settings = loadgen.TestSettings()
         settings.scenario = loadgen.TestScenario.Server
         settings.mode = loadgen.TestMode.PerformanceOnly
@@ -103,11 +117,11 @@ class Server:
         system = loadgen.ConstructSUT(self.issue, lambda: None)
         library = loadgen.ConstructQSL(len(self._files), len(self._files), lambda _: None, lambda _: None)
         loadgen.StartTestWithLogSettings(system, library, settings, logs)
-        loadgen.DestroyQSL(library)
-        loadgen.DestroySUT(system)
-        asyncio.run_coroutine_threadsafe(self._client.aclose(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        return "Result is : VALID" in (work / "mlperf_log_summary.txt").read_text()
+        self.end(is_valid="Result is : VALID" in (work / "mlperf_log_summary.txt").read_text())
+
+
+def run_once(per_s: float, work: Path, *of_server: Any) -> None:
+    Server(*of_server).run(per_s, work)
 
 
 def highest_rate(work: Path, files: Sequence[bytes], expected: Sequence[str | None], decision: str) -> str:
@@ -115,9 +129,12 @@ def highest_rate(work: Path, files: Sequence[bytes], expected: Sequence[str | No
     for _ in range(NUM_STEPS):
         per_s = math.sqrt(valid_per_s * invalid_per_s)
         with running(work) as address:
-            server = Server(address, files, expected, decision)
-            is_valid = server.is_valid(per_s, work)
-        print(f"  {per_s:5.1f} per s: {'valid' if is_valid else 'INVALID'}, {server.num_failed} of {server.num_queries} failed", flush=True)
+            print(f"  {per_s:5.1f} per s: ", end="", flush=True)
+            run = multiprocessing.get_context("spawn").Process(target=run_once, args=(per_s, work, address, files, expected, decision))
+            run.start()
+            run.join()
+        assert run.exitcode in (0, INVALID), "the run has crashed"
+        is_valid = run.exitcode == 0
         valid_per_s, invalid_per_s = (per_s, invalid_per_s) if is_valid else (valid_per_s, per_s)
     return f"{valid_per_s:.1f} per s" if valid_per_s > LOWEST_PER_S else f"below {invalid_per_s:.1f} per s"
 

@@ -48,11 +48,10 @@ class RequestComparer:
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(plain_state(observation)).latency_s[path, 0])
-        has_size = observation.file_bytes or observation.tensor_bytes
-        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and has_size else 0.0
+        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         if observation.tensor_bytes:
-            expected = [own_s - float(model.per_file[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
+            expected = [own_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)
         if ended.status == "deadline":

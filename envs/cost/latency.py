@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -164,7 +165,7 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
 def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
     """The change of the linear terms for each byte by which a picture file is larger than the mean, float64 [LINEAR, V, COLUMNS].
 
-    `facts`: `CostModel.per_file_byte`, or other changes of the same facts.
+    `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
     The imposed delays are quadratic in the size, and this is their derivative at the mean.
     """
     mean = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
@@ -181,6 +182,21 @@ def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatA
         "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["arrival_rate_per_s"]),
     }
     return np.stack([terms[name] for name in LINEAR])
+
+
+def tensor_terms(cost_model: CostModel) -> FloatArray:
+    """What to add to the terms of a file if the input is tensors of that size, float64 [3, LINEAR, V, COLUMNS].
+
+    They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.  Tensors are not decoded, and they are so
+    much larger than files that the derivative of the imposed delays would not do.
+    """
+    change = cost_model.per_file_byte
+    nothing = np.zeros(cost_model.num_exit_paths)
+    undecoded = {name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist()) for name, part in cost_model.decoding_s.items()}
+    constant = linear_terms(msgspec.structs.replace(cost_model, **undecoded)) - linear_terms(cost_model)
+    square = np.zeros_like(constant)
+    square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_pace")] = change["uplink_bytes"] ** 2 / 2
+    return np.stack([constant, -file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
 
 
 def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:

@@ -266,14 +266,15 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return change
 
     @cached_property
-    def per_file(self) -> dict[str, np.ndarray]:
-        """The same facts -> float64 [V]: the part that is for decoding a file of any size, and that tensors do not need."""
-        part = {name: np.zeros(self.num_exit_paths) for name in self.per_file_byte}
-        if self.files is not None and self.files.decode_s is not None:
+    def decoding_s(self) -> dict[str, np.ndarray]:
+        """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding a picture file of mean size."""
+        parts = {f"{tier}_s": np.zeros(self.num_exit_paths) for tier in TIERS}
+        if self.files is not None:
             for exit_path, owner in enumerate(self.exit_path_decision):
                 tier = decoding_tier(self.decisions[owner])
-                part[f"{TIERS[tier]}_s"][exit_path] = self.files.decode_s[tier]
-        return part
+                fixed_s = self.files.decode_s[tier] if self.files.decode_s is not None else 0.0
+                parts[f"{TIERS[tier]}_s"][exit_path] = fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
+        return parts
 
     @cached_property
     def known_similarity(self) -> np.ndarray:

@@ -32,6 +32,7 @@ Arrays inside are [term, V or D, N], so that rows of states are contiguous.  Res
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
@@ -40,7 +41,7 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
 from drlctl.envs.cost.input_difficulty import ExitPathErrors
-from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, uses_of
+from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, tensor_terms, uses_of
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -124,8 +125,8 @@ class Timeline:
         """[V or D, N]: P(wrong) for each input; None if it does not depend on the input."""
         self.more_bytes: FloatArray | None = None
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
-        self.tensor_bytes: FloatArray | None = None
-        """As in RawState."""
+        self.of_tensors: FloatArray | None = None
+        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -184,10 +185,9 @@ class Predictor:
         timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
-            if raw.tensor_bytes is not None:  # they are sent like a file of that size, but not decoded
-                for decoding, amounts in zip(self._files.decoding, _decoded(raw.tensor_bytes), strict=True):
-                    timeline.linear -= decoding @ (timeline.inputs.columns * amounts)
-        timeline.tensor_bytes = raw.tensor_bytes
+            timeline.of_tensors = _powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
+            if timeline.of_tensors is not None:
+                timeline.linear += (self._files.of_tensors @ (timeline.inputs.columns * timeline.of_tensors[:, None])).sum(axis=0)
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.deadlines.refresh()
@@ -229,9 +229,9 @@ class Predictor:
             return quantities
         changes = zip(quantities, self._files.quantities, strict=True)
         quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
-        if timeline.tensor_bytes is None:
+        if timeline.of_tensors is None:
             return quantities
-        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ _decoded(timeline.tensor_bytes))
+        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.of_tensors[:2])
 
     def exit_path_errors(self, raw: RawState) -> FloatArray | None:
         """[V, N]: P(wrong) of every exit path for each input; None if the states have no difficulty.
@@ -295,11 +295,11 @@ class _FileEffects:
         nothing = np.zeros(cost_model.num_exit_paths)
         self.linear: FloatArray = file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
         device = cost_model.compute_power, cost_model.radio_power
-        parts = cost_model.per_file, change | {"uplink_bytes": nothing, "wan_bytes": nothing}
-        self.decoding = [file_terms(cost_model, part).reshape(-1, len(COLUMNS)).astype(dtype) for part in parts]
-        """The linear terms of decoding: for each file, and for each byte."""
-        self.decoding_joules = np.transpose([request_energy_joules(*device, part["device_s"], nothing, nothing, nothing) for part in parts])
-        """[V, 2], likewise."""
+        decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
+        self.decoding_joules = np.transpose([request_energy_joules(*device, part_s, nothing, nothing, nothing) for part_s in decoding_s])
+        """[V, 2]: for a file of mean size, and for each further byte."""
+        self._cost_model = cost_model
+        self._dtype = dtype
         joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
         self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
@@ -307,15 +307,20 @@ class _FileEffects:
         self.price: FloatArray = price(cost_model.objective, self.quantities).astype(dtype)
         """[V]; for prices that are linear in the quantities."""
 
+    @cached_property
+    def of_tensors(self) -> FloatArray:
+        """`tensor_terms` as [3, LINEAR * V, COLUMNS]."""
+        return tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
+
     def more_bytes(self, raw: RawState) -> FloatArray | None:
         """[N]; None if the states have no sizes of pictures."""
         input_bytes = raw.input_bytes
         return None if input_bytes is None else input_bytes - self._mean_bytes
 
 
-def _decoded(tensor_bytes: FloatArray) -> FloatArray:
-    """[2, N]: the files and the bytes that would be decoded if the tensors were files."""
-    return np.stack([np.sign(tensor_bytes), tensor_bytes])
+def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
+    """`Timeline.of_tensors`."""
+    return np.sign(tensor_bytes) * more_bytes ** np.arange(3)[:, None]
 
 
 def _without_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:

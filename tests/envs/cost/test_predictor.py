@@ -130,6 +130,8 @@ def test_pixels_are_sent_with_their_own_size_and_not_decoded() -> None:
     assert (file.latency_s - pixels.latency_s)[[on_device, on_edge]] == pytest.approx([decode_s, decode_s / 6])
     joules = model.compute_power.above_idle_joules(decode_s)
     assert (file.cost - pixels.cost)[on_device] == pytest.approx(4 * decode_s + 0.2 * joules)
+    device_s, edge_s, sending_s = ALL_DEVICE_S + HEAD_S, (ALL_DEVICE_S + HEAD_S) / 6, pixels.sending_s[on_edge]
+    assert pixels.imposed_s[[on_device, on_edge]] == pytest.approx([15 * device_s**2 / 2, 15 * (sending_s**2 + edge_s**2) / 2])
 
 
 def test_several_cores_by_hand() -> None:
