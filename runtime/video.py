@@ -19,8 +19,6 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.pictures import MAX_PIXELS
 
 SUFFIXES = frozenset({".avi", ".flv", ".h264", ".h265", ".m4v", ".mjpeg", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".ts", ".webm"})
-SCHEMES = ("rtsp", "rtsps", "rtmp", "http", "https", "tcp", "udp", "srt")
-"""Of network streams."""
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
@@ -28,7 +26,9 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
 
 _FILE_FORMATS = "avi,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts"
 """FFmpeg's names.  Playlists are left out, because they can name any other file."""
-_NETWORK_PROTOCOLS = ",".join((*SCHEMES, "rtp", "tls", "crypto"))
+_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
+_PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
+"""HOST or HOST:PORT."""
 
 
 class VideoFrame(NamedTuple):
@@ -53,8 +53,12 @@ def is_video(source: str) -> bool:
 
 
 def without_password(source: str) -> str:
-    """The source for messages, without the user, the password and the query of an address."""
-    return re.sub(r"//.*@", "//", source).partition("?")[0] if _is_stream(source) else source
+    """The source for messages.  Of an address only host and port are left, because cameras take passwords in paths and queries too."""
+    if not _is_stream(source):
+        return source
+    scheme, _, rest = source.partition("://")
+    place = re.split(r"[/?#]", rest)[0].rpartition("@")[2]
+    return f"{scheme}://{place if _PLACE.fullmatch(place) else '...'}"
 
 
 def read_frames(source: str) -> Generator[VideoFrame]:
@@ -158,12 +162,17 @@ def _how_to_open(source: str) -> tuple[str, str | None, dict[str, str]]:
     if _is_camera(source):
         return source, "v4l2", {}
     if _is_stream(source):
-        return source, None, {"protocol_whitelist": _NETWORK_PROTOCOLS, "rtsp_transport": "tcp", "analyzeduration": "500000"}
+        scheme, _, rest = source.partition("://")
+        return (
+            f"{scheme.lower()}://{rest}",
+            None,
+            {"protocol_whitelist": _NETWORK_PROTOCOLS, "rtsp_transport": "tcp", "analyzeduration": "500000"},
+        )
     return f"file:{source}", None, {"protocol_whitelist": "file", "format_whitelist": _FILE_FORMATS}
 
 
 def _is_stream(source: str) -> bool:
-    return "://" in source and source.partition("://")[0].lower() in SCHEMES
+    return re.match(r"[a-z][a-z0-9]*://", source, re.IGNORECASE) is not None
 
 
 def _is_camera(source: str) -> bool:

@@ -8,6 +8,7 @@ The plugin has one request under way.  Its first part is JSON:
 
 It never asks again after a failed first handshake, and it takes a late answer for no objects.  So every request gets an answer in time,
 also while the device is away.  The protocol cannot report errors, so they are logged.
+Frames do not name their model.  One from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
 Source: frigate/detectors/plugins/zmq_ipc.py of Frigate 0.18.
 """
 
@@ -36,6 +37,7 @@ from drlctl.system.client import Client
 
 NUM_ROWS = 20
 NO_OBJECTS = np.zeros((NUM_ROWS, 6), np.float32).tobytes()
+READY = msgspec.json.encode({"model_available": True, "model_loaded": True})
 DEADLINE_SHARE, LAST_SHARE = 0.8, 0.9
 """Of Frigate's timeout: a request's deadline, and when Frigate gets no objects if the device is still silent."""
 HANDSHAKE_S = 1.0
@@ -49,6 +51,8 @@ LONGEST_WAIT_S = 0.5
 """For a message.  A signal that another thread gets does not end the wait."""
 MAX_OPEN = 32
 """Most requests under way.  Frigate has one for each of its detectors."""
+MAX_PEERS = 256
+"""Connections whose models are remembered."""
 
 
 class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,16 +127,13 @@ class Detector:
         self._config = config
         self._client = client
         self._received = ReceivedModels(config.received) if config.received is not None else None
-        self._name = config.model
-        """Empty until a handshake names it: the device's first model."""
         self._missing: tuple[str, float, str] = ("", -math.inf, "")
         """The last model that the device did not have, until when that is believed, and its message."""
 
     def handshake(self, file_name: str) -> bytes:
         """Tell whether the model is there.  If not, Frigate sends its file, or reports that it cannot be loaded."""
-        name = self._config.model or PurePosixPath(file_name).stem
         try:
-            self._describe(name)
+            self._describe(self._model_for(file_name))
         except PeerLost as exc:
             log_state("Frigate has connected, but the device is not reached", {"reason": str(exc)}, "warning")
         except InvalidInput as exc:
@@ -142,42 +143,39 @@ class Detector:
                 return _status(model_available=True, model_loaded=False)
             if not self._received.has(file_name):
                 return _status(model_available=False, model_loaded=False)
-        return self.accepted(file_name)
-
-    def accepted(self, file_name: str) -> bytes:
-        """Use the model with the name of this file from now on, and return the reply that says so."""
-        self._name = self._config.model or PurePosixPath(file_name).stem
-        return _status(model_available=True, model_loaded=True)
+        return READY
 
     def receive(self, file_name: str, content: Frame) -> bytes:
         """Keep and load Frigate's file."""
         if self._received is None:
             raise InvalidInput("Frigate has sent a model, which needs --accept-models")
-        self._received.add(file_name, bytes(content), self._config.model or PurePosixPath(file_name).stem)
-        self.accepted(file_name)
+        self._received.add(file_name, bytes(content), self._model_for(file_name))
         return _status(model_saved=True, model_loaded=True)
 
-    def detect(self, header: _Header, content: Frame, deadline_at_s: float) -> bytes:
-        """The objects in a frame."""
+    def detect(self, file_name: str, header: _Header, content: Frame, deadline_at_s: float) -> bytes:
+        """The objects in a frame.  `file_name`: that of the connection's handshake."""
         if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
             raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
         tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
         try:
-            manifest = self._describe(self._name)
+            manifest = self._describe(self._model_for(file_name))
         except UnknownModel:
-            if self._received is None:
+            if self._received is None or not self._received.has(file_name):
                 raise
             return to_rows(*self._received.detect(tensor, header.model_type))
         picture = to_picture(tensor, manifest)
         answer = self._client.infer(
             picture,
-            model=self._name,
+            model=manifest.model,
             deadline_s=max(1e-3, deadline_at_s - time.perf_counter()),
             bgr=manifest.frame.spec.colours == "bgr",  # Frigate is configured for the model, and sends its order
             tenant=self._config.tenant,
             max_similarity=self._config.max_similarity,
         )
         return to_rows([(*one.corners, one.number, one.probability) for one in answer.objects], *picture.shape[:2])
+
+    def _model_for(self, file_name: str) -> str:
+        return self._config.model or PurePosixPath(file_name).stem or "(no name)"
 
     def _describe(self, name: str) -> Manifest:
         missing, until_s, message = self._missing
@@ -199,6 +197,9 @@ class FrigateServer:
     def __init__(self, config: FrigateConfig, client: Client) -> None:
         self._timeout_s = config.timeout_s
         self._detector = Detector(config, client)
+        self._has_one_model = bool(config.model) and config.received is None
+        self._file_names: dict[bytes, str] = {}
+        """Connection -> the model file of its handshake, the oldest first."""
         self._open: list[_OpenRequest] = []
         self._is_stopping = False
         self._log_at_s = 0.0
@@ -232,31 +233,31 @@ class FrigateServer:
     def _begin(self, peer: bytes, parts: list[Frame]) -> None:
         now_s = time.perf_counter()
         try:
-            work, limit_s, otherwise = self._work(parts, now_s)
+            header, content = _read(parts)
         except DrlctlError as exc:
             self._fail(peer, NO_OBJECTS, str(exc))
             return
+        if header.model_request:
+            self._file_names[peer] = header.model_name
+            if len(self._file_names) > MAX_PEERS:
+                del self._file_names[next(iter(self._file_names))]
+        elif peer not in self._file_names and not self._has_one_model:
+            return
+        work, limit_s, otherwise = self._work(self._file_names.get(peer, ""), header, content, now_s)
         if len(self._open) >= MAX_OPEN:
             self._fail(peer, otherwise, f"{MAX_OPEN} requests are under way")
             return
         self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work)))
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
-    def _work(self, parts: list[Frame], now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
-        """The function that makes the reply, its time limit, and the reply without it.  A REQ socket sends an empty part first."""
-        if len(parts) not in (2, 3) or len(parts[0]) or len(parts[1]) > 4096:
-            raise InvalidInput(f"expected a short JSON header and at most one more part from a REQ socket, got {len(parts)} parts")
-        try:
-            header = msgspec.json.decode(parts[1], type=_Header)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
-            raise InvalidInput(f"expected a header of Frigate: {exc}") from exc
-        content = parts[2] if len(parts) == 3 else b""
-        detector = self._detector
+    def _work(self, file_name: str, header: _Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
+        """The function that makes the reply, its time limit, and the reply without it."""
         if header.model_request:
-            return partial(detector.handshake, header.model_name), HANDSHAKE_S, _status(model_available=True, model_loaded=True)
+            return partial(self._detector.handshake, file_name), HANDSHAKE_S, READY
         if header.model_data:
-            return partial(detector.receive, header.model_name, content), FILE_S, _status(model_saved=False, model_loaded=False)
-        return partial(detector.detect, header, content, now_s + DEADLINE_SHARE * self._timeout_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
+            return partial(self._detector.receive, file_name, content), FILE_S, _status(model_saved=False, model_loaded=False)
+        deadline_at_s = now_s + DEADLINE_SHARE * self._timeout_s
+        return partial(self._detector.detect, file_name, header, content, deadline_at_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
 
     def _reply_to_ended(self) -> None:
         now_s = time.perf_counter()
@@ -281,6 +282,16 @@ class FrigateServer:
             log_state("requests of Frigate have failed", {"number": self._num_unlogged, "reason": reason}, "error")
             self._log_at_s = time.perf_counter() + LOG_EVERY_S
             self._num_unlogged = 0
+
+
+def _read(parts: list[Frame]) -> tuple[_Header, Frame]:
+    """The header of a message, and what follows it.  A REQ socket sends an empty part first.  Raises InvalidInput."""
+    if len(parts) not in (2, 3) or len(parts[0]) or len(parts[1]) > 4096:
+        raise InvalidInput(f"expected a short JSON header and at most one more part from a REQ socket, got {len(parts)} parts")
+    try:
+        return msgspec.json.decode(parts[1], type=_Header), parts[2] if len(parts) == 3 else b""
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise InvalidInput(f"expected a header of Frigate: {exc}") from exc
 
 
 def _status(**flags: bool) -> bytes:

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.artifacts.reading import Reading
-from drlctl.runtime.errors import InvalidModel, UnknownModel
+from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.host.logs import log_state
@@ -49,10 +49,9 @@ class ReceivedModels:
     def detect(self, tensor: np.ndarray, model_type: str) -> tuple[list[list[float]], int, int]:
         """The objects in Frigate's tensor, as rows of `find_objects`, and its height and width.
 
-        Raises UnknownModel without a file, InvalidModel for a type of model other than YOLO's, and the errors of ONNX Runtime.
+        Raises InvalidModel for a type of model other than YOLO's, and the errors of ONNX Runtime.
         """
-        if self._loaded is None:
-            raise UnknownModel("Frigate has not sent its model since this process started; restart Frigate")
+        assert self._loaded is not None, "the caller has asked `has`"
         if model_type not in ("yologeneric", "yolox"):
             raise InvalidModel(f"a model of the type {model_type!r} must be added with `drlctl models add`; only YOLO's run as they come")
         session = self._loaded[1]

@@ -14,15 +14,16 @@ from drlctl.system.submitter import RequestOptions
 
 
 def answer_frames(client: Client, source: str, options: RequestOptions) -> Generator[dict[str, object]]:
-    """Send the frames one after another, as one stream, and yield plain values for each.  Of a live source, only the newest are sent.
+    """Send the frames one after another, through the frame filter, and yield plain values for each.
 
-    A frame without an answer has a `status` other than ok, and the next one is tried.
+    Of a live source, only the newest are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     client.describe(options.get("model", ""))
     with closing(newest_frames(source) if is_live(source) else read_frames(source)) as frames:
         for frame in frames:
-            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, frame, options | {"stream": "video"})}
+            stream = "live" if is_live(source) else f"second {int(frame.at_s)}"  # the filter's clock does not know a file's time
+            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, frame, options | {"stream": stream})}
 
 
 def _answer(client: Client, frame: VideoFrame, options: RequestOptions) -> dict[str, object]:

@@ -6,18 +6,21 @@ They read what the process's main loop wrote last, and never wait for it.  A dev
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import hmac
 import ipaddress
 import json
 import logging
+import re
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
+from functools import partial
 from importlib import resources
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
@@ -40,7 +43,7 @@ MAX_ERROR_CHARS = 1000
 MAX_HEADER_BYTES = 1 << 16
 
 MAX_CONNECTIONS = 200
-"""A further connection ends the oldest one, so that silent clients neither use up the daemon's files nor lock others out."""
+"""A further connection ends the oldest one without an inference, so that silent clients neither use up files nor lock others out."""
 
 PAGE_HEADERS = {
     "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'",
@@ -121,8 +124,9 @@ class HttpStatus:
         `certificate`: PEM file with a certificate and its private key, for HTTPS.
         """
         host, port = parse_host_port(address)
+        waiting: set[tuple[str, int]] = set()
         config = uvicorn.Config(
-            _pages(health, token, host, more or {}, api),
+            _pages(health, token, host, more or {}, api and partial(_call_api, api, waiting)),
             ssl_certfile=certificate,
             loop="asyncio",
             http=_BoundedProtocol,
@@ -140,7 +144,7 @@ class HttpStatus:
         except OSError as exc:  # also of the ssl module
             raise InvalidConfig(f"{certificate} must have a certificate and its private key, in PEM format: {exc}") from exc
         try:
-            listener = _Listener(host, port)
+            listener = _Listener(host, port, waiting)
         except OSError as exc:
             raise InvalidConfig(f"cannot serve HTTP on {address}: {exc.strerror or exc}; choose another --http HOST:PORT") from exc
         shown = f"[{host}]" if ":" in host else host
@@ -163,13 +167,24 @@ def parse_host_port(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+_UPGRADE = re.compile(rb"\r\nupgrade:[^\r]*", re.IGNORECASE)
+
+
 class _BoundedProtocol(HttpToolsProtocol):
-    """uvicorn's fast parser of HTTP, which by itself would keep headers of any length."""
+    """uvicorn's fast parser of HTTP, with two faults mended.
+
+    It would keep headers of any length.  And it would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
+    """
 
     _num_other_bytes = 0
     """Received since the last part of a body, or the end of a request."""
 
+    _is_between_requests = True
+
     def data_received(self, data: bytes) -> None:
+        if self._is_between_requests and (upgrade := _UPGRADE.search(data, 0, max(0, data.find(b"\r\n\r\n")))):
+            data = data[: upgrade.start()] + data[upgrade.end() :]
+        self._is_between_requests = False
         self._num_other_bytes += len(data)
         super().data_received(data)
         if self._num_other_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
@@ -180,6 +195,7 @@ class _BoundedProtocol(HttpToolsProtocol):
         super().on_body(body)
 
     def on_message_complete(self) -> None:
+        self._is_between_requests = True
         self._num_other_bytes = 0
         super().on_message_complete()
 
@@ -187,10 +203,11 @@ class _BoundedProtocol(HttpToolsProtocol):
 class _Listener(socket.socket):
     """A listening socket that ends the oldest of its connections if there are too many."""
 
-    def __init__(self, host: str, port: int) -> None:
-        """Raises OSError."""
+    def __init__(self, host: str, port: int, waiting: Container[tuple[str, int]]) -> None:
+        """`waiting`: the addresses of the clients that should be kept.  Raises OSError."""
         super().__init__(socket.AF_INET6 if ":" in host else socket.AF_INET)
-        self._accepted: list[socket.socket] = []
+        self._waiting = waiting
+        self._accepted: list[tuple[socket.socket, Any]] = []
         try:
             self.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or else a body waits 40 ms behind its headers
@@ -203,11 +220,12 @@ class _Listener(socket.socket):
     def accept(self) -> tuple[socket.socket, object]:
         """Accept a connection.  The event loop calls it, also for connections that never finish their TLS handshake."""
         accepted = super().accept()
-        self._accepted = [connection for connection in self._accepted if connection.fileno() >= 0]
+        self._accepted = [each for each in self._accepted if each[0].fileno() >= 0]
         if len(self._accepted) >= MAX_CONNECTIONS:
+            oldest = next((index for index, (_, client) in enumerate(self._accepted) if client[:2] not in self._waiting), 0)
             with contextlib.suppress(OSError):  # the client has ended it already
-                self._accepted.pop(0).shutdown(socket.SHUT_RDWR)
-        self._accepted.append(accepted[0])
+                self._accepted.pop(oldest)[0].shutdown(socket.SHUT_RDWR)
+        self._accepted.append(accepted)
         return accepted
 
 
@@ -226,6 +244,18 @@ def api_error(status: int, text: str, headers: Mapping[str, str] | None = None) 
     """A failure as the Open Inference Protocol has it."""
     headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
     return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
+
+
+async def _call_api(api: Api, waiting: set[tuple[str, int]], request: Request) -> Response:
+    """The response of the API.  Meanwhile the client is among those `waiting`."""
+    client = request.scope["client"]
+    waiting.add(client)
+    try:
+        return await api(request)
+    except asyncio.CancelledError:  # by the server, at its end
+        return api_error(503, "the server is stopping")
+    finally:
+        waiting.discard(client)
 
 
 def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:

@@ -21,7 +21,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.system.answers import Answer
-from drlctl.system.request_inputs import Data
+from drlctl.system.request_inputs import Data, takes_drawing
 from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, checked, prepare
 
 BATCH_IN_FLIGHT = 4
@@ -158,8 +158,10 @@ class AsyncClient:
 
     async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
-        preparing = partial(prepare, data, options, await self._model(options), time.perf_counter())
-        request = preparing() if _is_quick(data) else await asyncio.to_thread(preparing)
+        model = await self._model(options)
+        preparing = partial(prepare, data, options, model, time.perf_counter())
+        is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
+        request = preparing() if is_quick else await asyncio.to_thread(preparing)
         sending = self._submitter.send(request)
 
         async def wait() -> Answer:
@@ -182,8 +184,8 @@ class AsyncClient:
         await self.aclose()
 
 
-def _is_quick(data: Data) -> bool:
-    """Whether the data are a small JPEG file, of which only the header is read.  That takes less time than passing it to a thread."""
+def _is_small_jpeg(data: Data) -> bool:
+    """Of such a file only the header is read, unless it is a drawing.  That takes less time than passing it to a thread."""
     return isinstance(data, bytes | bytearray) and len(data) <= QUICK_BYTES and data.startswith(b"\xff\xd8")
 
 

@@ -44,7 +44,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     `bgr`: the channels of a camera's array are in OpenCV's order.
     Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
     """
-    is_drawing = manifest.dataset == DRAWINGS if ink is None else ink
+    is_drawing = takes_drawing(manifest, ink)
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
     if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
@@ -66,6 +66,11 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     if bgr:
         raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
     return RequestInput([_fitted(*each, manifest) for each in zip(given, _types(manifest, first), strict=True)])
+
+
+def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
+    """Whether a picture is prepared as a drawing.  `ink` as in `to_input`."""
+    return manifest.dataset == DRAWINGS if ink is None else ink
 
 
 # ---------------------------------------------------------------- files

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from importlib import metadata as installed
 from typing import Any
@@ -41,11 +42,14 @@ MAX_JSON_BYTES = 16 << 20
 """A float picture of 224 x 224 takes 3 MB in JSON, and several times that while it is read."""
 MAX_HELD_BYTES = 256 << 20
 """Total size of the bodies of unfinished requests."""
-BODY_S = 30.0
-"""Longest pause within a body."""
+SMALL_BODY_BYTES = 1 << 20
+"""Bodies up to this size always have room, so that a few large ones do not lock them out."""
+BODY_S = 60.0
+"""Longest time for a body."""
 QUICK_JSON_BYTES = 1 << 14
-"""More JSON is read in a thread, so that other requests go on."""
+"""More JSON is read in a thread, one request after the other."""
 
+_READER = ThreadPoolExecutor(1, "json")
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?P<version>[^/]+))?(?:/(?P<action>ready|config|infer))?")
 _STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
 
@@ -123,34 +127,28 @@ class InferenceApi:
         self._check_room(0, _length(request, "content-length") or 0)
         body = bytearray()
         try:
-            async for part in _parts(request):
-                self._check_room(len(body), len(part))
-                self._held_bytes += len(part)
-                body += part
+            await self._receive(request, body)
             yield body
         finally:
             self._held_bytes -= len(body)
 
+    async def _receive(self, request: Request, body: bytearray) -> None:
+        try:
+            async with asyncio.timeout(BODY_S):
+                async for part in request.stream():
+                    self._check_room(len(body), len(part))
+                    self._held_bytes += len(part)
+                    body += part
+        except TimeoutError as exc:
+            raise _Refusal(408, f"the body has not arrived within {BODY_S:g} s") from exc
+        except ClientDisconnect as exc:
+            raise _Refusal(400, "the connection ended within the body") from exc
+
     def _check_room(self, num_bytes: int, more_bytes: int) -> None:
         if num_bytes + more_bytes > MAX_BODY_BYTES:
             raise _Refusal(413, f"a body has at most {MAX_BODY_BYTES} bytes")
-        if self._held_bytes + more_bytes > MAX_HELD_BYTES:
+        if num_bytes + more_bytes > SMALL_BODY_BYTES and self._held_bytes + more_bytes > MAX_HELD_BYTES:
             raise _Refusal(503, f"unfinished requests hold {self._held_bytes / 1e6:.0f} MB, which is all that may wait")
-
-
-async def _parts(request: Request) -> AsyncIterator[bytes]:
-    stream = request.stream()
-    while True:
-        try:
-            async with asyncio.timeout(BODY_S):
-                part = await anext(stream, b"")
-        except TimeoutError as exc:
-            raise _Refusal(408, f"the body has paused for {BODY_S:g} s") from exc
-        except ClientDisconnect as exc:
-            raise _Refusal(400, "the connection ended within the body") from exc
-        if not part:
-            return
-        yield part
 
 
 async def _readiness(client: AsyncClient, model: str) -> Response:
@@ -175,7 +173,8 @@ async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body
     if json_bytes > MAX_JSON_BYTES:
         raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
-    asked, data = read_request(*parts) if json_bytes <= QUICK_JSON_BYTES else await asyncio.to_thread(read_request, *parts)
+    is_quick = json_bytes <= QUICK_JSON_BYTES
+    asked, data = read_request(*parts) if is_quick else await asyncio.wrap_future(_READER.submit(read_request, *parts))
     try:
         answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that

@@ -34,7 +34,7 @@ _NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 MAX_TEXTS = 65_536
 """Most elements of a tensor of the type BYTES."""
 
-Parameters = dict[str, str | bool | int | float]
+Parameters = Annotated[dict[str, str | bool | int | float], msgspec.Meta(max_length=64)]
 _Extent = Annotated[int, msgspec.Meta(ge=0, le=MAX_TENSOR_BYTES)]
 
 
@@ -106,6 +106,8 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
             raise InvalidInput(unknown_name("output", wanted.name, manifest.output_names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
+    if len({wanted.name for wanted in request.outputs or ()}) < len(request.outputs or ()):
+        raise InvalidInput("the request names an output twice")
     names = [given.name for given in request.inputs]
     if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
         raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
@@ -131,9 +133,9 @@ def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> 
         return _read_file(given, binary)
     try:
         if given.datatype == BYTES:
-            values = _texts(_from_json(given) if binary is None else [each.decode() for each in _elements(binary)])
+            values = _texts(_texts_of_json(given) if binary is None else [each.decode() for each in _elements(binary)])
         elif binary is None:
-            values = _numbers(_from_json(given), np.dtype(DATATYPES[given.datatype]))
+            values = _numbers_of_json(given, np.dtype(DATATYPES[given.datatype]))
         else:
             values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
         if not 0 < values.size == math.prod(given.shape):
@@ -154,27 +156,29 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
         raise InvalidTensor(f"input {given.name!r} must have its file in Base64: {exc}") from exc
 
 
-def _from_json(given: _Input) -> list[Any]:
-    """The values of a flat or nested list, in their order."""
-    values = _decode(given.data, list[Any], f"input {given.name!r}")
+def _texts_of_json(given: _Input) -> list[Any]:
+    """The values of a flat or nested list, in their order.  Raises ValueError."""
+    text = bytes(given.data)
+    if text.count(b"[") + text.count(b"{") > 2 * MAX_TEXTS:  # each would take 60 bytes
+        raise ValueError("it has too many brackets; send it as binary data")
+    values = _decode(text, list[Any], f"input {given.name!r}")
     while values and all(isinstance(row, list) for row in values):
         values = [value for row in values for value in row]
     return values
 
 
-def _numbers(values: list[Any], dtype: np.dtype[Any]) -> np.ndarray:
-    """Raises ValueError or ArithmeticError for a value that the type does not have."""
-    allowed: set[type] = {int, float} if dtype.kind == "f" else {bool} if dtype.kind == "b" else {int}
-    if others := set(map(type, values)) - allowed:
-        raise ValueError(f"it has a value of the type {min(kind.__name__ for kind in others)}")
+def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
+    """The values of a flat or nested list, for which no inner list is made.  Raises ValueError or ArithmeticError."""
+    flat = b"[%b]" % bytes(given.data).translate(None, b"[]")
+    values = _decode(flat, list[float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
     with np.errstate(over="raise"):
         return np.array(values, dtype)
 
 
 def _texts(values: list[Any]) -> np.ndarray:
     """Raises ValueError.  In an array, each text takes as much memory as the longest."""
-    if not all(isinstance(value, str) for value in values):
-        raise ValueError("it has a value that is no text")
+    if not all(isinstance(value, str) and "\0" not in value for value in values):
+        raise ValueError("it has a value that is no text, or a text with a NUL character")
     if len(values) > MAX_TEXTS or 4 * len(values) * max(map(len, values), default=0) > MAX_TENSOR_BYTES:
         raise ValueError("its texts are too many or too long")
     return np.array(values, np.str_)
@@ -191,7 +195,7 @@ def _elements(binary: memoryview) -> list[bytes]:
     return elements
 
 
-def _decode(text: memoryview | msgspec.Raw, kind: Any, what: str) -> Any:
+def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any:
     try:
         return msgspec.json.decode(text, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:

@@ -96,7 +96,7 @@ def test_floats_become_the_bytes_that_they_were_made_of(models: dict[str, Path])
 
 
 def test_broken_requests_get_no_objects(device: str, caplog: pytest.LogCaptureFixture) -> None:
-    with detector(device) as plugin:
+    with detector(device, model="tomatoes") as plugin:
         for parts in ([b"no JSON"], [b"{}"], [b'{"shape": [1, 3, 9999, 9999]}', b"1"], [b'{"dtype": "object"}', b"1"], [b"{}"] * 3):
             plugin.socket.send_multipart(parts)
             assert plugin.socket.recv_multipart() == [bytes(480)]
@@ -113,6 +113,14 @@ def test_another_model_is_refused_unless_one_is_named(device: str, name: str, ca
     assert "Frigate's model is refused" in caplog.text
     with detector(device, model="tomatoes") as plugin:
         assert (plugin.handshake(name), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+
+
+def test_a_frame_without_a_handshake_gets_no_other_models_boxes(device: str) -> None:
+    """So it is after a restart of the server.  The server reads both connections in turn, and has answered the second one twice."""
+    with detector(device) as plugin, plugin_for(plugin.socket.getsockopt_string(zmq.LAST_ENDPOINT)) as earlier:
+        earlier.socket.send_multipart([json.dumps({"shape": FLOATS.shape, "dtype": "float32"}).encode(), FLOATS.tobytes()])
+        assert (plugin.handshake(), plugin.detect(), plugin.detect()) == (READY, [pytest.approx(FOUND)], [pytest.approx(FOUND)])
+        assert not earlier.socket.poll(0)
 
 
 def test_a_file_runs_at_once_if_the_operator_allows_it(device: str, models: dict[str, Path], tmp_path: Path) -> None:

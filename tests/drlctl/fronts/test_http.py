@@ -29,7 +29,7 @@ from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.http.protocol import DATATYPES
 from drlctl.runtime.keys.keyring import make_keys, read_token
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.serving.http_status import PagesConfig
+from drlctl.serving.http_status import MAX_CONNECTIONS, PagesConfig
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.processes import ENVIRONMENT, until
 from tests.drlctl.serving.controller.test_page import browser  # noqa: F401  # a fixture
@@ -130,7 +130,9 @@ REFUSED = {
     "no picture": (400, "not a picture", PICTURES, b"text", {}),
     "half a picture": (400, "not a picture", PICTURES, as_png(tomato())[:-60], {}),
     "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
-    "texts as numbers": (400, "type str", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
+    "texts as numbers": (400, "got `str`", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
+    "an output twice": (400, "twice", NUMBERS, GOOD | {"outputs": [{"name": "y"}] * 2}, {}),
+    "a NUL in a text": (400, "NUL", NUMBERS, {"inputs": [X | {"datatype": "BYTES", "data": ["a\0", "b", "c"]}]}, {}),
     "wrong shape": (400, "must be float32[1, 3]", NUMBERS, {"inputs": [X | {"shape": [3, 1], "data": [1, 2, 3]}]}, {}),
     "missing bytes": (400, "only 0 bytes", NUMBERS, BINARY, {}),
     "mistyped privacy limit": (400, "did you mean", NUMBERS, GOOD | {"parameters": {"max_similarty": 0}}, {}),
@@ -161,12 +163,38 @@ def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatc
     monkeypatch.setattr(api, "MAX_BODY_BYTES", 1000)
     assert ask(front, PICTURES, iter([bytes(600), bytes(600)]))[0] == 413
     monkeypatch.setattr(api, "MAX_HELD_BYTES", 500)
+    monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
     assert ask(front, PICTURES, bytes(600))[0] == 503
     assert ask(front, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
     host, port = front.split(":")
     with socket.create_connection((host, int(port)), LIMIT_S) as endless:
         endless.sendall(b"GET /v2 HTTP/1.1\r\nX: " + b"a" * 70_000)
         assert endless.recv(100).startswith(b"HTTP/1.1 400")
+
+
+def test_an_offer_of_http_2_is_ignored(front: str) -> None:
+    assert ask(front, NUMBERS, GOOD, {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"})[0] == 200
+
+
+@pytest.mark.parametrize("ends_with", ["idle connections", "the server"])
+def test_a_request_under_way_gets_a_response(device: str, ends_with: str) -> None:
+    body = json.dumps(GOOD).encode()
+    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as running, contextlib.ExitStack() as stack:
+        running.open(device, ["net"])
+        place = "127.0.0.1", urlsplit(running.address).port
+        client = stack.enter_context(socket.create_connection(place, LIMIT_S))
+        client.sendall(
+            f"POST {NUMBERS} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\nExpect: 100-continue\r\n\r\n".encode()
+        )
+        assert client.recv(100).startswith(b"HTTP/1.1 100")
+        if ends_with == "the server":
+            running.close()
+            assert client.recv(100).startswith(b"HTTP/1.1 503")
+            return
+        first, *_ = (stack.enter_context(socket.create_connection(place, LIMIT_S)) for _ in range(MAX_CONNECTIONS))
+        assert first.recv(1) == b""
+        client.sendall(body)
+        assert client.recv(100).startswith(b"HTTP/1.1 200")
 
 
 ANY_JSON = st.recursive(

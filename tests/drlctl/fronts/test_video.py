@@ -85,9 +85,10 @@ def test_a_live_source_drops_old_frames_and_is_opened_again(tmp_path: Path, monk
 def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         address = f"rtsp://admin:s3c@ret@127.0.0.1:{closed.getsockname()[1]}/door?token=s3c"
-    with pytest.raises(InvalidDataset, match=r"cannot read rtsp://127\.0\.0\.1:\d+/door: ") as refused:
+    with pytest.raises(InvalidDataset, match=r"cannot read rtsp://127\.0\.0\.1:\d+: ") as refused:
         next(newest_frames(address))
-    assert "s3c" not in str(refused.value) + without_password(address)
+    others = ("http://a/b?user=me@x.org&pwd=s3c", "rtsp://a/user=me&password=s3c", "RTMPS://me:s3c/ret@a/b")
+    assert "s3c" not in str(refused.value) + "".join(map(without_password, (address, *others)))
     write_video(tmp_path / "private.mkv", [tomato()])
     (tmp_path / "playlist.mp4").write_text("ffconcat version 1.0\nfile private.mkv\n")
     for name in ("playlist.mp4", "missing.mp4"):
