@@ -192,7 +192,7 @@ class Frame(NamedTuple):
             resized = image.resize(size, Image.Resampling[self.spec.interpolation.upper()], (x1, y1, x2, y2))
         else:  # as torchvision and transformers do; resizing a part gives other values
             whole = image.resize((placed.width, placed.height), Image.Resampling[self.spec.interpolation.upper()])
-            resized = whole.crop((left, top, left + size[0], top + size[1]))
+            resized = whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1]))
         if size == (self.width, self.height):
             return resized
         padded = Image.new("L", (self.width, self.height), self.spec.padding).convert(image.mode)

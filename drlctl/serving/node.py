@@ -23,6 +23,7 @@ from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
 from drlctl.runtime.node.provision import first_model
 from drlctl.runtime.protocol.policy import Fallback
+from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.serving.device_policy import DeviceBundles
 from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.systemd import is_supervised, notifying
@@ -36,7 +37,7 @@ class Front(Protocol):
 
     address: str
 
-    def open(self, device: str, models: Sequence[str], keys: Path | None) -> None:
+    def open(self, device: str, models: Sequence[str], local: LocalLink, keys: Path | None) -> None:
         """The device listens at this address now."""
 
     def close(self) -> None:

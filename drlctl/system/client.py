@@ -19,6 +19,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
+from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.system.answers import Answer
 from drlctl.system.request_inputs import Data, takes_drawing
@@ -182,6 +183,11 @@ class AsyncClient:
 
     async def __aexit__(self, *exc: object) -> None:
         await self.aclose()
+
+
+def send_through(client: AsyncClient, local: LocalLink) -> None:
+    """Let a client in the process of its device send requests without a socket."""
+    client._submitter.local = local
 
 
 def _is_small_jpeg(data: Data) -> bool:

@@ -20,6 +20,7 @@ from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.messages import MAX_FILE_BYTES, Submit
 from drlctl.runtime.messages.common import Fraction, Positive
+from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -138,6 +139,8 @@ class Submitter:
         """By the name that callers give."""
         self._asking: dict[str, Future[ServedModel]] = {}
         self._connection: Multiplexer | None = None
+        self.local: LocalLink | None = None
+        """Takes the requests if the device runs in this process."""
         self._connecting = threading.Lock()
         self._pid = 0
         self._is_closed = False
@@ -169,7 +172,7 @@ class Submitter:
     def send(self, request: PreparedRequest) -> Future[Reply]:
         """Send a request, as `Multiplexer.send`."""
         assert self._connection is not None, "it was made before the request's model was known"
-        return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
+        return (self.local or self._connection).send(request.submit, request.input.tensors, request.began_at_s)
 
     def close(self) -> None:
         """Close the connection.  Safe to call twice."""

@@ -52,6 +52,7 @@ from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
+from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
 
 ThreadEvent = TypeVar("ThreadEvent", bound=Event)
@@ -131,6 +132,7 @@ class NodeLoop:
             context = stack.enter_context(Context(config.keys, config.insecure))
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
+            self.local = stack.enter_context(closing(LocalLink(wake)))
             self._browser = stack.enter_context(closing(Browser(_trust(config), wake))) if config.discover else None
             above = self._known_edges if config.discover or config.other_edges else config.upstream
             provision = provide(
@@ -202,6 +204,8 @@ class NodeLoop:
             for endpoint in self._sockets.poller.wait(max(0.0, wait_s)):
                 self._read(endpoint)
             self._take(self._worker.done)
+            for _ in range(len(self.local.inbox)):
+                self._take_local()
             self._take(self._inspector.done)
             self._take(self._model_loader.done)
             self._take(self._policy_loader.done)
@@ -248,6 +252,11 @@ class NodeLoop:
         """Handle the results of a thread."""
         while done:
             self._handle(msgspec.structs.replace(done.popleft(), at_s=time.perf_counter()))
+
+    def _take_local(self) -> None:
+        submit, payload = self.local.inbox.popleft()
+        at_s = time.perf_counter()
+        self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
 
     def _take_copied(self) -> None:
         copied = self._copier.done.popleft()
@@ -316,7 +325,11 @@ class NodeLoop:
                 self._trainer.submit(instruction)
 
     def _send(self, send: events.Send) -> None:
-        is_sent = self._sockets.send(send)
+        if send.peer == self.local.peer and isinstance(send.message, Outcome):
+            self.local.deliver(send.message, send.payload)
+            is_sent = True
+        else:
+            is_sent = self._sockets.send(send)
         if self._on_outcome is not None and isinstance(send.message, Outcome):
             self._on_outcome(send.message)
         if not is_sent:
@@ -344,17 +357,17 @@ def run_node(
     http: str = "",
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
-    on_ready: Callable[[str, Sequence[str]], None] | None = None,
+    on_ready: Callable[[str, Sequence[str], LocalLink], None] | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
     `on_status`, `on_outcome` and `policies` as in NodeLoop. `http`: address of its status pages, which the ready line tells.
-    `on_ready` gets its address and the names of its models before that line.
+    `on_ready` gets its address, the names of its models and its link for other threads, before that line.
     """
     require_posix()
     with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node.stop):
         if on_ready is not None:
-            on_ready(node.address, node.machine.node.models.names)
+            on_ready(node.address, node.machine.node.models.names, node.local)
         ready = {
             "ready": True,
             "name": config.name,

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from drlctl.fronts.http.api import InferenceApi
 from drlctl.fronts.http.pages import page_routes
+from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.sockets import from_this_host
 from drlctl.serving.http_status import Health, PagesConfig
-from drlctl.system.client import AsyncClient
+from drlctl.system.client import AsyncClient, send_through
 
 
 class HttpFront:
@@ -22,12 +23,17 @@ class HttpFront:
         self._server = config.serve(health, page_routes(controller), self._api)
         self.address = self._server.address
 
-    def open(self, device: str, models: Sequence[str], keys: Path | None = None, state: Path | None = None) -> None:
+    def open(
+        self, device: str, models: Sequence[str], local: LocalLink | None = None, keys: Path | None = None, state: Path | None = None
+    ) -> None:
         """Pass requests for these models to a device of this host.
 
         `device`: the address on which it listens; empty for the one that is published in `state`.  `keys`: the folder of its keys.
+        `local`: its link, if it runs in this process.
         """
         self._client = AsyncClient(from_this_host(device), state, insecure=True, keys=keys)
+        if local is not None:
+            send_through(self._client, local)
         self._api.open(self._client, models)
 
     def close(self) -> None:

@@ -296,6 +296,12 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model
         until(lambda: "decisions" in ask_if_json(running.ready["page"], "/status"), LIMIT_S)
 
 
+def test_an_applications_model_is_not_emulated(digits_model: Path, tmp_path: Path) -> None:
+    with up("--model=digits-cnn", tmp_path / "running.json") as running:
+        answer = curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer?deadline_s=30")
+    assert (running.ready["scenario"], answer["answer"], answer["parameters"]["emulated"]) == ("local", "7", False)
+
+
 def ask_if_json(address: str, path: str) -> Any:
     """The JSON of a page; empty while the page is a text."""
     with contextlib.suppress(json.JSONDecodeError):

@@ -1,0 +1,37 @@
+"""Tests of requests from other threads of a device's own process."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from drlctl.runtime.artifacts.examples import load_examples
+from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.messages import Submit
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.transport.local_link import LocalLink
+from tests.runtime.node.test_process import serving
+
+LIMIT_S = 30.0
+SUBMIT = Submit(request_id=0, model="digits-cnn", deadline_s=LIMIT_S, with_output=True)
+
+
+@pytest.mark.timed
+def test_each_request_gets_its_own_outcome(digits_model: Path) -> None:
+    examples = load_examples(digits_model, "test")
+    with serving(NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),))) as device:
+        replies = [device.local.send(SUBMIT, [image], time.perf_counter()) for image in examples.images[:10]]
+        outcomes, outputs = zip(*(reply.result(LIMIT_S) for reply in replies), strict=True)
+        late = device.local.send(SUBMIT, [examples.images[0]], time.perf_counter() - 2 * LIMIT_S).result(LIMIT_S)[0]
+        wrong = device.local.send(SUBMIT, [], time.perf_counter()).result(LIMIT_S)[0]
+    assert [outcome.prediction for outcome in outcomes] == [logits.argmax() for (logits,) in outputs] == examples.labels[:10].tolist()
+    assert (late.status, wrong.status) == ("deadline", "bad_input")
+
+
+def test_no_request_waits_for_a_device_that_has_stopped() -> None:
+    link = LocalLink(lambda: None)
+    before = link.send(SUBMIT, [], 0.0)
+    link.close()
+    assert [type(reply.exception(0)) for reply in (before, link.send(SUBMIT, [], 0.0))] == [PeerLost, PeerLost]
