@@ -187,7 +187,7 @@ def video(
         raise InvalidInput(str(exc)) from exc
     if frames is None:
         if (data := data_dir()) is None:
-            raise InvalidDataset("no frames: give a video or a folder with the pictures of one fixed camera, or set DRLCTL_DATA")
+            raise InvalidDataset("no frames: give a folder with the pictures of one fixed camera, or a video, or set DRLCTL_DATA")
         frames = str(data / FRAMES)
     chosen = load_scenario(scenario, settings=settings)
     with ProgressLine() as progress:

@@ -85,7 +85,7 @@ def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -
 
 def test_every_shipped_scenario_is_simulated_without_its_model(tmp_path: Path) -> None:
     """A scenario with a training job is left out, because only a live run can measure that."""
-    names = [name for name in shipped_scenarios() if load_scenario(name).job is None]
+    names = [name for name in shipped_scenarios() if load_scenario(name).job is None and name != "local"]  # its real links need a profile
     code = """
 import sys
 import gymnasium
