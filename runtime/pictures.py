@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, NamedTuple, overload
 
 import msgspec
 import numpy as np
-from PIL import ExifTags, Image, ImageOps
+from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
 from drlctl.runtime.files import cache_dir, visible
@@ -424,7 +424,8 @@ def _reading(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as exc:
-        raise InvalidPicture(f"{name} is not a picture that can be read: {exc}") from exc
+        reason = f"expected one of the formats {', '.join(FORMATS)}" if isinstance(exc, UnidentifiedImageError) else exc
+        raise InvalidPicture(f"{name} is not a picture that can be read: {reason}") from exc
 
 
 def _check_pixels(image: Image.Image, max_pixels: int) -> None:

@@ -51,7 +51,7 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...]
     busy: tuple[float, ...]
-    """Share of the recent time in which each tier computed for this device."""
+    """Share of the recent time in which the cores of each tier computed for this device."""
     sent_bytes_per_s: tuple[float, ...]
     drift: tuple[Drift, ...]
 
@@ -121,6 +121,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
 
 
 def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
+    cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
     return DeviceView(
         name=device.name,
         emulated=device.report.emulated,
@@ -129,7 +130,7 @@ def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, d
         trouble=device.trouble,
         nodes=device.report.nodes,
         links=device.report.links,
-        busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s for tier in range(3)),
+        busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s / cores[tier] for tier in range(3)),
         sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in requests) / span_s for link in range(2)),
         drift=drift,
     )
