@@ -1,0 +1,1 @@
+"""A site: a controller, and the machines that have joined it."""

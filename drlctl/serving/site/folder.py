@@ -1,0 +1,22 @@
+"""The folder of a site, which is the whole state of its controller.
+
+keys/           the controller's keyring
+members.json    machines, tokens and settings
+releases/       signed releases, and the state of the rollout
+files/          model files and bundles, by their hashes
+measured/       speeds, links and load, as the nodes have reported them
+
+Commands on the controller's host write into it, and a running controller notices that.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from drlctl.runtime.files import models_dir
+
+
+def site_dir() -> Path:
+    """The default folder: $DRLCTL_SITE, else `site` beside the folder of the user's models."""
+    return Path(os.environ.get("DRLCTL_SITE") or models_dir().with_name("site"))
