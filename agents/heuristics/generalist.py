@@ -66,7 +66,8 @@ def generalist_start(cost_model: CostModel) -> Weights:
     shape, arrays = generalist_network(cost_model)
     factor = np.float32(np.sqrt(_to_common(cost_model.objective, cost_model.deadline_s)))  # the network takes roots of costs
     scales = np.array([factor if field.unit == "cost" else 1 for field in candidate_fields(cost_model)], np.float32)
-    return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": arrays["kappa"] * factor})
+    kappa = np.asarray(arrays["kappa"] * factor)
+    return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": kappa})
 
 
 def in_common_units(cost_model: CostModel) -> CostModel:

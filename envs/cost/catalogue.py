@@ -16,6 +16,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import heapq
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -30,7 +31,7 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.logistic import sigmoid
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 
 MAX_DECISIONS = 64
@@ -45,6 +46,10 @@ _MAX_PAIRS = 20_000_000
 _NUM_DRAWN_FIRST = 7
 """The factors of the first 7 terms are drawn before the prices, and those of later terms after them.  So a new term changes no other
 random number, and no catalogue of a scenario in which it has no weight."""
+_SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
+"""Of device, edge and cloud, for machines that are not known."""
+_LARGER_FILES = (1.0, 10.0, 100.0)
+"""An application's pictures may be so many times larger than the model's examples."""
 _UNREACHABLE_COST = 1e9
 _TINY_COST = 1e-9
 
@@ -70,6 +75,18 @@ def _chosen(cost_model: CostModel, limit: int, samples: int, seed: int) -> tuple
     """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
     indices = _cover(_relative_costs(cost_model, samples, seed), always_included(cost_model), limit)
     return tuple(cost_model.decisions[index] for index in indices)
+
+
+def catalogue_for_any_machines(cost_model_all: CostModel, samples: int = 100) -> CostModel:
+    """`build_catalogue` for unknown speeds and sizes of pictures, with `samples` states for each of many combinations of them."""
+    if cost_model_all.num_decisions <= MAX_DECISIONS:
+        return cost_model_all
+    relative = [
+        _relative_costs(cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger)
+        for seed, (larger, *slowdowns) in enumerate(itertools.product(_LARGER_FILES, *_SLOWDOWNS))
+    ]
+    indices = _cover(np.concatenate(relative, axis=1), always_included(cost_model_all), MAX_DECISIONS)
+    return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 
 def catalogued(scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None) -> CostModel:
@@ -186,10 +203,11 @@ def _backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray
 # ---------------------------------------------------------------- costs in these states
 
 
-def _sampled_costs(cost_model: CostModel, samples: int, seed: int) -> Iterator[FloatArray]:
+def _sampled_costs(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> Iterator[FloatArray]:
     """Yield the costs of every decision in sampled states, in blocks float32 [D, n].  Unreachable decisions cost 1e9."""
     rng = np.random.default_rng(seed)
     raw = sample_states(cost_model, samples, rng)
+    raw.file_bytes = larger_files * raw.file_bytes if raw.file_bytes is not None else None
     prices = sample_prices(cost_model, samples, rng)
     factors = {name: factor.astype(np.float32) for name, factor in prices.factors.items()}
     per_s = prices.per_s.astype(np.float32)
@@ -211,12 +229,12 @@ def _sampled_costs(cost_model: CostModel, samples: int, seed: int) -> Iterator[F
         yield np.where(predictor.allowed(block).T, cost, np.float32(_UNREACHABLE_COST))
 
 
-def _relative_costs(cost_model: CostModel, samples: int, seed: int) -> FloatArray:
+def _relative_costs(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> FloatArray:
     """float32 [D, n]: relative regret of each decision, cost / best cost - 1, in at most `samples` states."""
     num = min(samples, max(1, _MAX_PAIRS // cost_model.num_decisions))
     relative = np.empty((cost_model.num_decisions, num), np.float32)
     start = 0
-    for costs in _sampled_costs(cost_model, num, seed):
+    for costs in _sampled_costs(cost_model, num, seed, larger_files):
         best = np.maximum(costs.min(axis=0), _TINY_COST)
         relative[:, start : start + costs.shape[1]] = costs / best - 1
         start += costs.shape[1]

@@ -31,7 +31,7 @@ from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, QueueFactor
 from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
-from drlctl.runtime.messages import TIERS, Decision, Tier
+from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
@@ -63,6 +63,12 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def __post_init__(self) -> None:
         if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte, *(self.decode_s or ()))):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
+
+    def slowed(self, factors: Sequence[float]) -> FileInputs:
+        """The same with the times of device, edge and cloud multiplied by these factors."""
+        per_byte = tuple(factor * value for factor, value in zip(factors, self.decode_s_per_byte, strict=True))
+        fixed = self.decode_s and tuple(factor * value for factor, value in zip(factors, self.decode_s, strict=True))
+        return msgspec.structs.replace(self, decode_s_per_byte=per_byte, decode_s=fixed)
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
@@ -137,6 +143,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """As in the profile."""
     tier_cores: tuple[Cores, Cores, Cores] | None = None
     """Of device, edge and cloud; None: each has one."""
+    speeds: tuple[Speed, Speed, Speed] | None = None
+    """As in the profile.  With them, devices fit the times to the speeds that the nodes report (envs/cost/speeds.py)."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -286,11 +294,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     def slowed(self, factors: Mapping[Tier, float]) -> CostModel:
         """The cost model of `Profile.slowed`, for a device or controller, which has no profile."""
         times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(self, f"{tier}_s")) for tier in TIERS}
-        files = self.files
-        if files is not None:
-            per_byte = tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s_per_byte, strict=True))
-            fixed = files.decode_s and tuple(factors[tier] * value for tier, value in zip(TIERS, files.decode_s, strict=True))
-            files = msgspec.structs.replace(files, decode_s_per_byte=per_byte, decode_s=fixed)
+        files = self.files and self.files.slowed([factors[tier] for tier in TIERS])
         return msgspec.structs.replace(self, files=files, **times)
 
     def restrict(self, decisions: Sequence[Decision]) -> CostModel:
@@ -369,6 +373,7 @@ def build_cost_model(
         model=profile.model,
         model_version=profile.model_version,
         tier_cores=_tier_cores(profile, scenario),
+        speeds=profile.speeds,
         exit_ends=profile.exit_ends,
         decisions=chosen,
         **per_exit_path,

@@ -324,10 +324,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return sum(info.stage_reference_s[start:stop]) + (info.head_reference_s[exit] if exit is not None else 0.0)
 
     @property
+    def full_variant(self) -> str:
+        """The variant that counts as the full model: fp32, or else the first."""
+        return "fp32" if "fp32" in self.variants else min(self.variants)
+
+    @property
     def full_reference_s(self) -> float:
-        """Reference seconds of all stages and the last head in fp32, or else in the first variant."""
-        variant = "fp32" if "fp32" in self.variants else min(self.variants)
-        return self.reference_s(variant, 0, self.num_stages, len(self.exit_ends) - 1)
+        """Reference seconds of all stages and the last head of the full model."""
+        return self.reference_s(self.full_variant, 0, self.num_stages, len(self.exit_ends) - 1)
 
 
 def _named(names: Sequence[str], specs: Sequence[TensorSpec]) -> tuple[TensorType, ...]:

@@ -100,7 +100,7 @@ from drlctl.runtime.messages.secure_aggregation import (
     SealedShares,
     Survivors,
 )
-from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, TenantBacklog, Trends
+from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, Speed, TenantBacklog, Trends
 from drlctl.runtime.messages.training import (
     Contribution,
     Declined,

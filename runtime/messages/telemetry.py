@@ -2,9 +2,30 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, NotNegative, Tier, Version
+from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tier, Version
+
+MAX_SLOWDOWN = 1e5
+Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
+"""A time divided by its reference time, which was measured on the host that built the model."""
+
+
+class Speed(msgspec.Struct, frozen=True, array_like=True):
+    """The speed of a node for one version of a model, for a request that is alone there.  The default is the reference."""
+
+    slowdowns: tuple[tuple[Name, Slowdown], ...] = ()
+    """(variant, slowdown of its stages) for each variant that was measured."""
+    decoding: Slowdown = 1.0
+    """Slowdown of decoding picture files, which a GPU does not help with."""
+    speedup: Annotated[float, msgspec.Meta(ge=1.0, le=MAX_SLOWDOWN)] = 1.0
+    """Gain from several threads.  Stages take this many times as long beside other requests."""
+
+    def of(self, variant: str) -> float:
+        """The slowdown of a variant.  One that was not measured counts as the first that was."""
+        return dict(self.slowdowns).get(variant, self.slowdowns[0][1] if self.slowdowns else 1.0)
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,6 +60,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Model -> its version on this node."""
     cores: AtLeastOne = 1
     """Requests that it computes at the same time."""
+    speeds: dict[Version, Speed] = {}
+    """Version of a model -> the node's speed, once it is measured (runtime/protocol/queue/speeds.py)."""
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):

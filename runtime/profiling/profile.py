@@ -17,7 +17,7 @@ from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
-from drlctl.runtime.messages import TIERS, Decision, Outcome, Tier
+from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
@@ -329,6 +329,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """The table that the measurements come from (runtime/profiling/tables). Such a model has no network that could run. Empty: measured."""
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
+    speeds: tuple[Speed, Speed, Speed] | None = None
+    """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: measured."""
 
     def slowed(self, factors: Factors) -> Profile:
         """The same with every computation on a tier, and its machine, slower by the tier's factor."""

@@ -25,15 +25,14 @@ from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
-from drlctl.runtime.messages import TIERS, LinkView, Result, Span, TensorSpec, Tier
+from drlctl.runtime.messages import TIERS, LinkView, Tier
 from drlctl.runtime.models.privacy.similarity import distance_correlation
 from drlctl.runtime.node.device.hedging import device_only
-from drlctl.runtime.profiling.codecs import profile_codecs, slower_than_reference, work_bytes
+from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs, result_bytes, slower_than_reference
 from drlctl.runtime.profiling.profile import Cores, FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
-from drlctl.runtime.transport.frames import num_bytes, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
@@ -116,7 +115,7 @@ def measure_profile(
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
         variants=variants,
-        result_bytes=_result_bytes(manifest),
+        result_bytes=result_bytes(manifest),
         uplink=_link_profile(links, 0),
         wan=_link_profile(links, 1),
         overheads=Overheads(),
@@ -188,7 +187,7 @@ def _variant_profile(engine: Engine, model_dir: Path, variant: str, times: dict[
     return VariantProfile(
         stage_s={tier: tuple(times[tier][variant][0]) for tier in TIERS},
         head_s={tier: tuple(times[tier][variant][1]) for tier in TIERS},
-        cut_bytes=tuple(work_bytes(manifest, variant, cut, _zeros(specs)) for cut, specs in enumerate(info.cuts)),
+        cut_bytes=plain_bytes(manifest, variant),
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
         exit_taken={split: "".join(map(str, exits.tolist())) for split, exits in taken.items()},
@@ -197,15 +196,6 @@ def _variant_profile(engine: Engine, model_dir: Path, variant: str, times: dict[
         size_bytes=info.size_bytes,
         batch_fixed_fraction=measure_fixed_fraction(engine, variant, LARGEST_BATCH),
     )
-
-
-def _zeros(specs: Sequence[TensorSpec]) -> list[np.ndarray]:
-    return [np.zeros(spec.shape, dtype=spec.dtype) for spec in specs]
-
-
-def _result_bytes(manifest: Manifest) -> int:
-    answer = _zeros(next(iter(manifest.variants.values())).outputs[-1])
-    return num_bytes(to_frames(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), answer))
 
 
 def cut_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, ...]:

@@ -1,0 +1,54 @@
+"""The generalist as a bundle, for a model on machines that nobody has profiled.
+
+The bundle has the reference times of the model.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+from drlctl.agents.heuristics.generalist import generalist_start
+from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, pack_bundle
+from drlctl.envs.cost.catalogue import catalogue_for_any_machines, decisions_digest
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.features.encoder import schema_of
+from drlctl.envs.scenario import Scenario, Techniques, load_scenario
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.profiling.profile import Profile
+
+SCENARIO = "local"
+"""The scenario that gives deadline, objective and codecs by default."""
+
+
+def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
+    """The generalist with a reference profile (runtime/profiling/reference.py), packed and not signed.
+
+    Of the scenario, it uses the objective, the deadline, the energy model, the privacy limit and the codecs that the profile has.
+    No link and no load is drift for it.  `created_at` as in Provenance.
+    """
+    replace = msgspec.structs.replace
+    chosen = within_profile(scenario or load_scenario(SCENARIO), profile)
+    every = replace(build_cost_model(profile, chosen), link_ranges=(), shortest_gap_s=0.0)
+    cost_model = catalogue_for_any_machines(every)
+    shape, arrays = generalist_start(cost_model)
+    digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
+    manifest = BundleManifest(
+        algorithm="ppo",
+        network=shape,
+        feature_schema=schema_of(cost_model),
+        catalogue_digest=decisions_digest(cost_model.decisions),
+        cost_model=cost_model,
+        provenance=Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at),
+    )
+    return pack_bundle(Bundle(manifest=manifest, arrays=dict(arrays)))
+
+
+def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
+    """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
+    replace = msgspec.structs.replace
+    techniques = Techniques(picture_codecs=tuple(profile.variants[profile.full_variant].codecs))
+    tiers = {tier: replace(scenario.topology.tier(tier), model_memory_bytes=None) for tier in TIERS}
+    topology = replace(scenario.topology, distribute=False, **tiers)
+    return replace(scenario.of_model(profile.model), techniques=techniques, topology=topology, job=None)

@@ -1,0 +1,24 @@
+"""The policy for a built model that nobody has trained one for."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.serving.generalist import generalist_for
+
+PICTURE_CODECS = ("jpeg75", "webp30")
+"""Milder than those of a scenario, because few examples test them."""
+
+
+def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
+    """The generalist for the model in a folder, on any machines and links.  It takes seconds, and needs neither nodes nor torch.
+
+    `scenario` gives the objective and the usual deadline; default: `local`, with 2 s.  The bundle is not signed: `save_bundle` does that.
+    Raises UnknownModel if the folder is damaged.
+    """
+    created_at = datetime.now(UTC).isoformat(timespec="seconds")
+    return generalist_for(reference_profile(model_dir, PICTURE_CODECS), scenario, created_at)
