@@ -9,7 +9,7 @@ import time
 from collections.abc import Generator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -17,6 +17,9 @@ from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.pictures import MAX_PIXELS
+
+if TYPE_CHECKING:
+    import av
 
 SUFFIXES = frozenset({".avi", ".flv", ".h264", ".h265", ".m4v", ".mjpeg", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".ts", ".webm"})
 SILENCE_S = 10.0
@@ -88,8 +91,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
                 for frame in frames:
                     at_s = frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
                     first_s = at_s if first_s is None else first_s
-                    pixels = np.rot90(frame.to_ndarray(format="rgb24"), round(frame.rotation / 90))
-                    yield VideoFrame(number, at_s - first_s, pixels)
+                    yield VideoFrame(number, at_s - first_s, _upright(frame))
                     number += 1
     except av.FFmpegError as exc:  # its own text has the password
         raise InvalidDataset(f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}") from None
@@ -155,6 +157,23 @@ def _reconnecting(source: str, stopping: threading.Event) -> Generator[VideoFram
         if not pause_s:
             log_state("the video source is lost; trying again", details | {"reason": reason}, "warning")
         pause_s = min(max(2 * pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
+
+
+def _upright(frame: av.VideoFrame) -> np.ndarray:
+    """The pixels, turned and mirrored as a player shows them.
+
+    The display matrix moves (x, y) to (a x + c y, b x + d y).  Source: libavutil/display.h of FFmpeg.
+    """
+    pixels = frame.to_ndarray(format="rgb24")
+    matrix = frame.side_data.get("DISPLAYMATRIX")
+    if matrix is None:
+        return pixels
+    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
+    across, down = a, d
+    if abs(b) > abs(a):
+        pixels = pixels.swapaxes(0, 1)
+        across, down = c, b
+    return pixels[:: -1 if down < 0 else 1, :: -1 if across < 0 else 1]
 
 
 def _how_to_open(source: str) -> tuple[str, str | None, dict[str, str]]:

@@ -38,8 +38,8 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file [default: that of the bundle; with only --model local, which emulates"
-            " nothing; else congested].",
+            help="A shipped scenario, or the path of a .toml file.  The default is the scenario of --bundle.  With --model alone it is"
+            " `local`, which runs at the real speed of this host.  Otherwise it is `congested`.",
             show_default=False,
             autocompletion=complete_scenario,
         ),
@@ -71,10 +71,11 @@ def command(
 ) -> None:
     """Run the device, edge and cloud of a scenario on this host.
 
-    The policy of the bundle decides each request, or your own.  Without one, the generalist does, or the device computes everything
-    if the model has no profile.  The nodes run until Ctrl-C or SIGTERM, and a process that ends before is started again.
-    `drlctl infer` finds them, applications send requests to --http, and a live page there shows them.  When they are ready, their
-    addresses are printed as one JSON line, unless stdout is a terminal.
+    A policy decides where each request is computed: that of --bundle, --policy or --controller, or else the generalist, which comes with
+    drlctl.  If the model has no profile, the device computes everything.
+
+    Send requests with `drlctl infer`, or to the --http address, where a browser also shows a live page.  The nodes run until Ctrl-C or
+    SIGTERM, and one that crashes is restarted.  If stdout is no terminal, it gets one JSON line with the addresses when they are ready.
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.cost.model import build_cost_model

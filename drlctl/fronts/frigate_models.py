@@ -16,6 +16,7 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.inference.sessions import Graph, ProviderSession
+from drlctl.runtime.topology import TierConfig
 
 MIN_CONFIDENCE = MAX_OVERLAP = 0.4
 """As in Frigate's own detectors (frigate/util/model.py)."""
@@ -36,7 +37,7 @@ class ReceivedModels:
     def add(self, file_name: str, content: bytes, model: str) -> None:
         """Load and save a file.  `model`: the name under which the device should get it.  Raises InvalidModel and OSError."""
         try:
-            session = ProviderSession(Graph(file_name, content, {}, list, min(4, usable_cores())), (CPU,))
+            session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().threads_on(usable_cores())), (CPU,))
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
         self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from drlctl.fronts.inference_protocol import encode_outputs
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.system.answers import Answer
 
 
-def findings(answer: Answer) -> dict[str, object]:
-    """What the model has found, and the parts of the input that it did not get."""
+def findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
+    """The classes or objects, or the outputs of another kind of model, and the parts of the input that the model did not get."""
+    outputs = {} if manifest.answer in (CLASS, LABELS, BOXES) else {"outputs": encode_outputs(answer.tensors, None).described}
     return {
         "answer": answer.answer,
         "confidence": answer.confidence,
         "classes": answer.classes,
         "objects": answer.objects,
         "notes": answer.notes,
+        **outputs,
     }
 
 
-def circumstances(answer: Answer) -> dict[str, str | float | bool]:
+def how_computed(answer: Answer) -> dict[str, str | float | bool]:
     """Where, how and how fast the answer was computed.  A repeated answer has no decision."""
     outcome = answer.outcome
     decision = outcome.decision

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing
 
-from drlctl.fronts.summary import circumstances, findings
+from drlctl.fronts.summary import findings, how_computed
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.video import VideoFrame, is_live, newest_frames, read_frames
 from drlctl.system.answers import RequestFailed
@@ -19,20 +20,19 @@ def answer_frames(client: Client, source: str, options: RequestOptions) -> Gener
     Of a live source, only the newest are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
-    client.describe(options.get("model", ""))
+    manifest = client.describe(options.get("model", ""))
     with closing(newest_frames(source) if is_live(source) else read_frames(source)) as frames:
         for frame in frames:
-            stream = "live" if is_live(source) else f"second {int(frame.at_s)}"  # the filter's clock does not know a file's time
-            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, frame, options | {"stream": stream})}
+            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, manifest, frame, options)}
 
 
-def _answer(client: Client, frame: VideoFrame, options: RequestOptions) -> dict[str, object]:
+def _answer(client: Client, manifest: Manifest, frame: VideoFrame, options: RequestOptions) -> dict[str, object]:
     try:
-        answer = client.infer(frame.pixels, **options)
+        answer = client.infer(frame.pixels, **options | {"stream": "video", "frame_at_s": max(0.0, frame.at_s)})
     except InvalidInput:
         raise  # it would be the same for every frame
     except RequestFailed as exc:
         return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}
     except PeerLost as exc:
         return {"status": "peer_lost", "error": str(exc)}
-    return {"status": "ok", **findings(answer), **circumstances(answer)}
+    return {"status": "ok", **findings(answer, manifest), **how_computed(answer)}

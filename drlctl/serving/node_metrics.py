@@ -128,7 +128,7 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_node_backlog_seconds",
         "gauge",
-        "Expected time until all accepted requests are computed",
+        "Expected wait of a new request for a worker; 0 while one is idle",
         {},
         lambda report: _one(report.telemetry[0].backlog_s),
     ),

@@ -41,8 +41,8 @@ class FoundObject(msgspec.Struct, frozen=True):
     """x1, y1, x2, y2 in pixels of the picture that was sent, from its top left corner when it is upright."""
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to one request."""
+class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The answer to one request.  It equals only itself, so compare the fields that matter to you."""
 
     answer: str | None
     """Name of the most likely class.  None for a model that is no classifier."""

@@ -28,6 +28,7 @@ from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, chec
 BATCH_IN_FLIGHT = 4
 """Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
 QUICK_BYTES = 1 << 18
+"""AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 
 
 class Client:

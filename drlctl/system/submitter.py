@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.messages import MAX_FILE_BYTES, Submit
-from drlctl.runtime.messages.common import Fraction, Positive
+from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
@@ -42,6 +42,8 @@ class RequestOptions(TypedDict, total=False):
     """Time from the call until the device has the answer; by default 2 s, or that of the running scenario if it is longer."""
     stream: str
     """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
+    frame_at_s: NotNegative | None
+    """Time of the frame in its stream, such as in a video file; by default the time of its arrival.  The frame filter uses it."""
     tenant: str
     """The tenant whose share of the nodes the request uses; by default the first."""
     max_similarity: Fraction
@@ -115,6 +117,7 @@ def prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s:
             decision=decision,
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
+            frame_at_s=options.get("frame_at_s"),
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,

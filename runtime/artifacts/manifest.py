@@ -35,9 +35,9 @@ FORMAT = 1
 """Format of model folders. Raise it if a field changes its meaning or its default, but not for a new field with a default."""
 WEIGHTS_NAME = "weights.safetensors"
 SMALL_WEIGHTS_BYTES = 4 << 20
-"""Below this size, each segment of a variant has its own session."""
+"""If a variant's weights are smaller than this, each of its segments has its own session."""
 LARGE_WEIGHTS_BYTES = 32 << 20
-"""Below this size, the whole network has."""
+"""If they are smaller than this, the whole network has its own session, beside those of the stages."""
 MIN_SIMILARITY = 1e-9
 """Of anything that leaves the device, so that a limit of 0 keeps everything on it."""
 

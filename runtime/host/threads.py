@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from drlctl.runtime.host.limits import usable_processors
+from drlctl.runtime.host.limits import usable_cores
 
 Item = TypeVar("Item")
 Answer = TypeVar("Answer")
@@ -18,5 +17,5 @@ def map_in_threads(function: Callable[[Item], Answer], items: Iterable[Item]) ->
 
     This is faster than a loop for functions that release Python's lock for most of their time: ONNX Runtime, and Pillow's codecs.
     """
-    with ThreadPoolExecutor(math.ceil(usable_processors())) as pool:
+    with ThreadPoolExecutor(usable_cores()) as pool:
         return list(pool.map(function, items))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+from drlctl.runtime.artifacts.tensor_types import TEXT
 
 
 def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
@@ -17,16 +17,32 @@ def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.
     A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.  These can
     have minus infinity, for a class that is impossible.
     """
-    info = manifest.variants[variant]
-    expected = info.outputs[exit]
-    if info.varying:
-        fits = [tensor.dtype for tensor in outputs] == [spec.dtype for spec in expected]
-    else:
-        fits = [tensor.size for tensor in outputs] == [math.prod(spec.shape) for spec in expected]
-    if fits and manifest.own_outputs:
+    if not _fits(manifest, variant, exit, outputs):
+        return False
+    if manifest.own_outputs:
         read = manifest.reading.outputs if manifest.answer in (CLASS, LABELS, BOXES) else ()
         return all(np.isfinite(outputs[index].max()) for index in read if outputs[index].size)
-    return fits and all(np.isfinite(tensor).all() for tensor in outputs)
+    return all(np.isfinite(tensor).all() for tensor in outputs)
+
+
+def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+    """Whether tensors have the types and shapes of an exit's outputs, also where shapes vary.  Their values do not matter."""
+    if not _fits(manifest, variant, exit, outputs):
+        return False
+    if not manifest.variants[variant].varying:
+        return True
+    return all(own.dtype == TEXT or own.allows(tensor.shape) for own, tensor in zip(manifest.output_types, outputs, strict=False))
+
+
+def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+    """Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime runs these files."""
+    if not 0 <= exit < len(manifest.exit_ends):
+        return False
+    info = manifest.variants[variant]
+    expected = info.outputs[exit]
+    if [tensor.dtype for tensor in outputs] != [spec.dtype for spec in expected]:
+        return False
+    return info.varying or [tensor.shape for tensor in outputs] == [spec.shape for spec in expected]
 
 
 def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:

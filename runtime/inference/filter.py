@@ -1,6 +1,6 @@
 """The frame filter: decides for each frame of a stream whether the model must process it.
 
-    first       no earlier frame                                        process
+    first       no earlier frame, or the time has gone back             process
     stale       the last processed frame is too old                     process
     unchanged   the difference to the last processed frame is below
                 the threshold: its answer applies                       skip
@@ -68,7 +68,7 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 class StreamFilter(Generic[A]):
     """Filters one stream: call `check` for each frame in order, and `processed` with the answers of processed frames.
 
-    After the result "unchanged", `answer` is the answer for the frame. Times are those of any monotonic clock.
+    After the result "unchanged", `answer` is the answer for the frame. Times are those of any clock.
     """
 
     def __init__(self, config: FilterConfig) -> None:
@@ -79,6 +79,8 @@ class StreamFilter(Generic[A]):
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/image_features.py)."""
+        if self._reference is not None and at_s < self._reference.at_s:  # the stream has begun again
+            self._reference = None
         reference = self._reference
         if reference is None or reference.thumbnail.shape != small.shape:
             return FilterResult(reason="first", thumbnail=small, at_s=at_s)

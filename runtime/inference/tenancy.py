@@ -29,7 +29,8 @@ class TenantConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     name: Name
     """Name that requests give."""
     weight: Positive = 1.0
-    """Share of the worker, relative to the weights of the other tenants with waiting requests."""
+    """Share of the worker, relative to the weights of the other tenants with waiting requests.
+    It also gives the tenant's share of `max_input_bytes`."""
     rate_s_per_s: Positive | None = None
     """Compute seconds per second that the tenant may request on average. Default: no limit."""
     burst_s: Positive | None = None
@@ -94,6 +95,37 @@ class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 ONE_TENANT = TenancyConfig()
+
+
+class Usage(msgspec.Struct):
+    """The unfinished requests of one tenant on a node, and the size of their inputs."""
+
+    max_bytes: float
+    num_requests: int = 0
+    num_bytes: int = 0
+
+    def add(self, input_bytes: int) -> None:
+        """Count a request."""
+        self.num_requests += 1
+        self.num_bytes += input_bytes
+
+    def remove(self, input_bytes: int) -> None:
+        """Stop counting a request."""
+        self.num_requests -= 1
+        self.num_bytes -= input_bytes
+
+
+class TenantUsage:
+    """The usage of each tenant. They divide `max_bytes` by their weights."""
+
+    def __init__(self, config: TenancyConfig, max_bytes: float) -> None:
+        total = math.fsum(tenant.weight for tenant in config.tenants)
+        self._by_name = {tenant.name: Usage(max_bytes * (tenant.weight / total)) for tenant in config.tenants}
+        self._first = self._by_name[config.tenants[0].name]
+
+    def of(self, tenant: str) -> Usage:
+        """The tenant's usage. A request of an unknown tenant counts for the first, until the queue refuses it."""
+        return self._by_name.get(tenant, self._first)
 
 
 RefusalReason = Literal["unknown_tenant", "tenant_full", "queue_full", "rate", "wait", "deadline"]

@@ -83,6 +83,8 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Send the exit's output (a generator's picture, a classifier's logits) as a tensor behind the Outcome."""
     version: Version = ""
     """Version of the model for which the client prepares the input and reads the answer; empty: any. A device with another refuses."""
+    frame_at_s: NotNegative | None = None
+    """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)

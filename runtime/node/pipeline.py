@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment, segments_of
-from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, Run, RunBatch, RunMeasure
@@ -52,21 +52,37 @@ class Pipeline:
     tasks: dict[int, Task] = field(default_factory=dict)
     """By local id: peer, the peer's client and request id, combined into one number (runtime/messages/common.py)."""
     _deadlines: list[tuple[float, int]] = field(default_factory=list)
+    usage: TenantUsage = field(init=False)
+    """The totals of `tasks`."""
 
-    def no_room(self, payload: Payload) -> str | None:
-        """The reason if the node has no memory for a further input; else None. A single one always fits."""
-        held_bytes = sum(task.input_bytes for task in self.tasks.values())
-        if not held_bytes or held_bytes + num_bytes(payload.frames) <= self.identity.max_input_bytes:
+    def __post_init__(self) -> None:
+        self.usage = TenantUsage(self.identity.tenancy, self.identity.max_input_bytes)
+
+    def no_room(self, tenant: str, payload: Payload) -> str | None:
+        """The reason if the tenant has no memory for a further input; else None. A single one always fits."""
+        used = self.usage.of(tenant)
+        if not used.num_bytes or used.num_bytes + num_bytes(payload.frames) <= used.max_bytes:
             return None
         self.counters["refused_memory"] += 1
-        return f"{self.identity.tier}: {len(self.tasks)} unfinished requests hold {held_bytes / 1e6:.3g} MB, which is all that may wait"
+        limit = "all that may wait" if len(self.identity.tenancy.tenants) == 1 else "the share of their tenant"
+        return f"{self.identity.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
 
     def accept(self, task: Task) -> None:
         """Take a task. From now on it ends by its deadline."""
         task.input_bytes = num_bytes(task.payload.frames)
-        self.tasks[task.request_id] = task
+        self.hold(task)
         self.counters["requests"] += 1
         heapq.heappush(self._deadlines, (task.expires_at_s, task.request_id))
+
+    def hold(self, task: Task) -> None:
+        """Put a task among the unfinished ones. It replaces the other attempt of a hedged request."""
+        if task.request_id not in self.tasks:
+            self.usage.of(task.tenant).add(task.input_bytes)
+        self.tasks[task.request_id] = task
+
+    def _release(self, task: Task) -> None:
+        del self.tasks[task.request_id]
+        self.usage.of(task.tenant).remove(task.input_bytes)
 
     def inspected(self, event: Inspected) -> Task | None:
         """The task whose input was inspected, with its fingerprint; None if it has ended."""
@@ -237,7 +253,7 @@ class Pipeline:
             task.returned_bytes = event.num_bytes
             task.upstream_spans = result.spans
             peer.breakers.answered(TIERS[1 : 1 + len(result.spans)])
-        del self.tasks[task.request_id]
+        self._release(task)
         return [Finished(task, event.payload, result.exit)]
 
     def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
@@ -288,7 +304,7 @@ class Pipeline:
 
     def remove(self, task: Task) -> None:
         """Forget a task. Its job stays in the queue until its turn."""
-        del self.tasks[task.request_id]
+        self._release(task)
         for peer in self.peers.active:
             peer.abandon(task.request_id)
 

@@ -119,7 +119,7 @@ class ServerMachine:
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
             return [self._failure(Failed(task, "bad_input", str(exc)))]
-        if (no_room := node.pipeline.no_room(task.payload)) is not None:
+        if (no_room := node.pipeline.no_room(task.tenant, task.payload)) is not None:
             return [self._failure(Failed(task, "overload", no_room))]
         node.down.count_work(task.sender, node.scheduler.load_s(work.decision, at_s))
         if node.identity.tier == "edge":

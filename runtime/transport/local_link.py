@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import secrets
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -16,10 +17,17 @@ from drlctl.runtime.errors import MalformedMessage, PeerLost
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from drlctl.runtime.transport.multiplexer import Reply
+from drlctl.runtime.transport.session import LATE_S
+
+WATCH_EVERY_S = 0.25
+"""Time between two looks for requests that the loop has not ended."""
 
 
 class LocalLink:
-    """Any thread may call `send`.  The loop takes requests from `inbox` when `wake` was called, and calls `deliver` and `close`."""
+    """Any thread may call `send`.  The loop takes requests from `inbox` when `wake` was called, and calls `deliver` and `close`.
+
+    If the loop hangs, one thread ends all requests that are LATE_S past their deadlines, so a request needs no timer.
+    """
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.peer = secrets.token_bytes(16)
@@ -27,25 +35,35 @@ class LocalLink:
         self.inbox: deque[tuple[Submit, Payload]] = deque()
         self._wake = wake
         self._ids = itertools.count()
-        self._replies: dict[int, Future[Reply]] = {}
-        self._is_closed = False
+        self._open: dict[int, tuple[Future[Reply], float]] = {}
+        """Request id -> its reply, and when it counts as lost."""
+        self._has_missed = False
+        self._closed = threading.Event()
 
     def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
         """As `Multiplexer.send`, but InvalidTensor is raised at once."""
         payload = pack(tensors)
-        submit = replace(submit, request_id=next(self._ids), waited_s=max(0.0, time.perf_counter() - began_at_s))
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
-        self._replies[submit.request_id] = reply
+        self._has_missed = self._has_missed and bool(self.inbox)
+        if self._has_missed:  # the inbox would grow without end
+            reply.set_exception(PeerLost("the device hangs"))
+            return reply
+        now_s = time.perf_counter()
+        submit = replace(submit, request_id=next(self._ids), waited_s=max(0.0, now_s - began_at_s))
+        if submit.request_id == 0:
+            threading.Thread(target=self._watch, name="local link", daemon=True).start()
+        self._open[submit.request_id] = (reply, max(now_s, began_at_s + submit.deadline_s) + LATE_S)
         self.inbox.append((submit, payload))
         self._wake()
-        if self._is_closed:
+        if self._closed.is_set():
             self.close()
         return reply
 
     def deliver(self, outcome: Outcome, outputs: Payload) -> None:
-        """End a request."""
-        reply = self._replies.pop(outcome.request_id)
+        """End a request, unless it has counted as lost."""
+        if (reply := self._take(outcome.request_id)) is None:
+            return
         try:
             reply.set_result((outcome, unpack(outputs).tensors))
         except MalformedMessage as exc:
@@ -53,7 +71,19 @@ class LocalLink:
 
     def close(self) -> None:
         """End all open and later requests with PeerLost."""
-        self._is_closed = True
-        for request_id in list(self._replies):
-            if (reply := self._replies.pop(request_id, None)) is not None:
+        self._closed.set()
+        for request_id in self._open.copy():
+            if (reply := self._take(request_id)) is not None:
                 reply.set_exception(PeerLost("the device has stopped"))
+
+    def _watch(self) -> None:
+        while not self._closed.wait(WATCH_EVERY_S):
+            now_s = time.perf_counter()
+            for request_id, (_, lost_at_s) in self._open.copy().items():
+                if now_s > lost_at_s and (reply := self._take(request_id)) is not None:
+                    self._has_missed = True
+                    reply.set_exception(PeerLost(f"the device has not answered within {LATE_S:g} s after the deadline"))
+
+    def _take(self, request_id: int) -> Future[Reply] | None:
+        """The reply to an open request.  Of several threads, only one gets it."""
+        return self._open.pop(request_id, (None,))[0]

@@ -1,10 +1,10 @@
 """The addresses below /v2, which pass requests to a device.
 
 GET  /v2                                    the server
-GET  /v2/health/live, /v2/health/ready      200 if it is
+GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if it also reaches its device
 GET  /v2/models                             the names of the models; not in the protocol
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; with /ready, and with /config for perf_analyzer
-POST /v2/models/NAME[/versions/V]/infer     tensors as in protocol.py, or a picture or WAV file as the whole body
+POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a picture or WAV file as the whole body
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from drlctl.fronts.http.protocol import InferenceRequest, encode_outputs, metadata, read_request
-from drlctl.fronts.summary import circumstances, findings
+from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs, metadata, read_request
+from drlctl.fronts.summary import findings, how_computed
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, similar_name, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.serving.http_status import api_error
@@ -34,7 +33,7 @@ from drlctl.system.submitter import RequestOptions
 
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
-OPTIONS = ("deadline_s", "tenant", "stream", "max_similarity", "decision", "fresh", "bgr")
+OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "decision", "fresh", "bgr")
 """Those of RequestOptions that a query or the parameters of a request may have."""
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES
@@ -210,16 +209,14 @@ def _about(answer: Answer) -> dict[str, object]:
 
 
 def _file_response(answer: Answer, manifest: Manifest) -> Response:
-    """Classes or objects; for other models their outputs."""
-    outputs = {} if manifest.answer in (CLASS, LABELS, BOXES) else {"outputs": encode_outputs(answer.tensors, None).described}
-    return _json({**_about(answer), **findings(answer), **outputs, "parameters": circumstances(answer)})
+    return _json({**_about(answer), **findings(answer, manifest), "parameters": how_computed(answer)})
 
 
 def _tensor_response(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
     outputs = encode_outputs(answer.tensors, asked, manifest.classes)
     warning = {"warning": answer.outcome.message} if answer.outcome.status != "ok" else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": circumstances(answer) | warning}
+    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": how_computed(answer) | warning}
     if not outputs.binary:
         return _json(described)
     text = msgspec.json.encode(described)

@@ -39,7 +39,7 @@ class Intake:
             return "peer_lost", "the device is stopping"
         if len(self._node.pipeline.tasks) >= self._max_in_flight:
             return "overload", f"{self._max_in_flight} requests are in flight"
-        if (no_room := self._node.pipeline.no_room(payload)) is not None:
+        if (no_room := self._node.pipeline.no_room(submit.tenant, payload)) is not None:
             return "overload", no_room
         if not self._has_room(submit.tenant):
             self._node.counters["refused_tenant_full"] += 1
@@ -72,9 +72,7 @@ class Intake:
         """Whether the tenant may have one more request in flight. Each has a share, as in the queue."""
         if len(self._shares) == 1:
             return True
-        lane_of = self._node.identity.tenancy.lane
-        lane = lane_of(tenant)
-        return sum(lane_of(task.tenant) == lane for task in self._node.pipeline.tasks.values()) < self._shares[lane]
+        return self._node.pipeline.usage.of(tenant).num_requests < self._shares[self._node.identity.tenancy.lane(tenant)]
 
     def accept(self, request_id: int, submit: Submit, event: Received) -> DeviceRequest:
         """The request with this local id. Its task is in the node's pipeline, which enforces the deadline."""
@@ -115,7 +113,8 @@ class Intake:
         """End the task of an unchanged frame, and return the answer to the last processed one. None for other inputs."""
         if self.streams is None or request.stream is None or event.thumbnail is None:
             return None
-        request.filter_result = self.streams.check(request.stream, event.thumbnail, request.task.arrived_at_s)
+        at_s = request.submit.frame_at_s if request.submit.frame_at_s is not None else request.task.arrived_at_s
+        request.filter_result = self.streams.check(request.stream, event.thumbnail, at_s)
         last = self.streams.answer(request.stream)
         if not request.filter_result.skip or last is None or (request.submit.with_output and not last.outputs.frames):
             return None

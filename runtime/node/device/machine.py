@@ -28,7 +28,7 @@ from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
-from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, read_answer
+from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
@@ -260,7 +260,7 @@ class DeviceMachine:
         if request.overdue is not None:  # but that has failed
             self.outcomes.backup_ended(request, request.overdue, at_s)
             self.requests[lost.task.request_id] = request.overdue
-            self.node.pipeline.tasks[lost.task.request_id] = request.overdue.task
+            self.node.pipeline.hold(request.overdue.task)
             request.overdue.task.state = "above"
             return []
         if not self.decider.may_retry(request, at_s):
@@ -286,18 +286,19 @@ class DeviceMachine:
         task = finished.task
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
-        answer = self._read(self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)
+        result = (self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)
+        answer = self._read(*result)
         if request.overdue is not None and task is request.overdue.task:
             if answer is None:  # the device goes on computing
-                self.node.pipeline.tasks[task.request_id] = request.task
+                self.node.pipeline.hold(request.task)
                 return []
             self.outcomes.backup_ended(request, request.overdue, at_s)
             request = request.overdue
         outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
-        if answer is None and request.has_own_floats:
+        if answer is None and request.has_own_floats and is_well_formed(*result):
             return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s, output=outputs)]
         if answer is None:
-            return [self._answer(request, "internal", "the exit's answer has the wrong size or is not finite", at_s)]
+            return [self._answer(request, "internal", "the exit's answer has the wrong type or shape, or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
         self.intake.answered(request, answer, outputs)
         return [self._answer(request, "ok", "", at_s, answer, outputs)]

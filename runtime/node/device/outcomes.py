@@ -10,7 +10,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.answers import best_class, is_answer
+from drlctl.runtime.inference.answers import best_class, has_declared_types, is_answer
 from drlctl.runtime.messages import (
     LATENCY_BOUNDS_S,
     TIERS,
@@ -46,10 +46,18 @@ def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) ->
         tensors = unpack(logits).tensors
     except MalformedMessage:
         return None
-    if not 0 <= exit < len(manifest.exit_ends) or not is_answer(manifest, variant, exit, tensors):
+    if not is_answer(manifest, variant, exit, tensors):
         return None
     prediction, confidence = best_class(manifest, tensors) or (None, None)
     return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
+
+
+def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload) -> bool:
+    """Whether an exit's output has the right types and shapes. If `read_answer` refuses such an output, it is not finite."""
+    try:
+        return has_declared_types(manifest, variant, exit, unpack(logits).tensors)
+    except MalformedMessage:
+        return False
 
 
 class Outcomes:

@@ -45,6 +45,7 @@ class Streams:
         self._max_streams = max_streams
         self._filters: OrderedDict[StreamName, StreamFilter[ExitAnswer]] = OrderedDict()
         self._counts: Counter[str] = Counter()
+        self._output_bytes = 0
 
     def check(self, name: StreamName, thumbnail: np.ndarray, at_s: float) -> FilterResult:
         """Check the next frame of a stream."""
@@ -58,17 +59,17 @@ class Streams:
 
     def processed(self, name: StreamName, result: FilterResult, answer: ExitAnswer) -> None:
         """Record the answer to a frame, `result` being that of `check`."""
-        self._filter(name).processed(result, answer)
-        while answer.outputs.frames and self._output_bytes() > MAX_OUTPUT_BYTES:
-            self._filters.popitem(last=False)
-
-    def _output_bytes(self) -> int:
-        return sum(num_bytes(one.answer.outputs.frames) for one in self._filters.values() if one.answer is not None)
+        stream = self._filter(name)
+        self._output_bytes -= _kept_bytes(stream)
+        stream.processed(result, answer)
+        self._output_bytes += _kept_bytes(stream)
+        while self._output_bytes > MAX_OUTPUT_BYTES:
+            self._remove(next(iter(self._filters)))
 
     def forget(self, client: int) -> None:
         """Reset all streams of this client."""
         for name in [name for name in self._filters if name.client == client]:
-            del self._filters[name]
+            self._remove(name)
 
     def counters(self) -> dict[str, int]:
         """Number of checked frames since the start by reason, as `filter_*`."""
@@ -78,6 +79,13 @@ class Streams:
         if name not in self._filters:
             self._filters[name] = StreamFilter(self.config)
             if len(self._filters) > self._max_streams:
-                self._filters.popitem(last=False)
+                self._remove(next(iter(self._filters)))
         self._filters.move_to_end(name)
         return self._filters[name]
+
+    def _remove(self, name: StreamName) -> None:
+        self._output_bytes -= _kept_bytes(self._filters.pop(name))
+
+
+def _kept_bytes(stream: StreamFilter[ExitAnswer]) -> int:
+    return num_bytes(stream.answer.outputs.frames) if stream.answer is not None else 0

@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 from drlctl.envs.scenario import load_scenario
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
-from drlctl.fronts.http.protocol import DATATYPES
+from drlctl.fronts.inference_protocol import DATATYPES
 from drlctl.runtime.keys.keyring import make_keys, read_token
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.serving.http_status import MAX_CONNECTIONS, PagesConfig
@@ -287,9 +287,9 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model
 
         until(lambda: not is_on_device(), LIMIT_S)
         launcher = psutil.Process(running.process.pid)
-        for child in launcher.children():
-            if child.pid == running.ready["pids"]["edge"] or "serve" in child.cmdline():
-                child.send_signal(signal.SIGKILL)
+        (controller,) = (child for child in launcher.children() if "serve" in child.cmdline())
+        for process in (psutil.Process(running.ready["pids"]["edge"]), controller):
+            process.send_signal(signal.SIGKILL)
         until(is_on_device, LIMIT_S)
         until(lambda: not is_on_device(), LIMIT_S)
         assert curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer")["answer"] == "7"

@@ -5,29 +5,39 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import struct
 import threading
 from collections.abc import Iterator, Sequence
+from fractions import Fraction
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
+from PIL import Image
 
 from drlctl.experiments.studies.video.frames import load_frames
+from drlctl.fronts.summary import findings
+from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.video import newest_frames, read_frames, without_password
+from drlctl.system.client import Client
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.runtime.protocol_helpers import tiny_manifest
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
 
 
-def write_video(path: Path, frames: Sequence[np.ndarray]) -> Path:
-    """Without loss, and with 10 frames a second."""
+def write_video(path: Path, frames: Sequence[np.ndarray], frames_per_s: Fraction = Fraction(10)) -> Path:
+    """Without loss."""
+    is_mov = path.suffix == ".mov"
     with av.open(str(path), "w") as container:
-        track = container.add_stream("ffv1", rate=10)
+        track = container.add_stream("png" if is_mov else "ffv1", rate=frames_per_s)
         track.height, track.width = frames[0].shape[:2]
-        track.pix_fmt = "bgr0"
+        track.pix_fmt = "rgb24" if is_mov else "bgr0"
         for pixels in frames:
             container.mux(track.encode(av.VideoFrame.from_ndarray(pixels, "rgb24")))
         container.mux(track.encode())
@@ -66,6 +76,47 @@ def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(device: str, 
     assert "2 frames: 2 computed" in run_here(*command, "--fresh", "--count", "2", cwd=tmp_path).stderr
     late = run_here("infer", "door.mkv", "--address", device, "--decision", "fp32 x0 d0-e0", cwd=tmp_path)
     assert (late.returncode, [json.loads(line)["status"] for line in late.stdout.splitlines()]) == (1, ["peer_lost"] * 6)
+
+
+@pytest.mark.timed
+def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) -> None:
+    """The frames are 250 s apart, and the device repeats an answer for 600 s.  The second file has the same client and stream."""
+    path = write_video(tmp_path / "night.mkv", [tomato()] * 5, Fraction(1, 250))
+    with Client(device) as client:
+        for _ in range(2):
+            lines = answer_frames(client, str(path), {"deadline_s": LIMIT_S})
+            assert [line["reused"] == "no" for line in lines] == [True, False, False, True, False]
+
+
+def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
+    manifest = replace(tiny_manifest(), classes=(), answer="tensors")
+    about = {"answer": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
+    answer = SimpleNamespace(**about, tensors={"depth": np.float32([[1, 2]])})
+    assert findings(answer, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
+    assert "outputs" not in findings(answer, tiny_manifest())
+
+
+TURNS = {
+    (0, 1, -1, 0): Image.Transpose.ROTATE_270,
+    (0, -1, 1, 0): Image.Transpose.ROTATE_90,
+    (-1, 0, 0, -1): Image.Transpose.ROTATE_180,
+    (-1, 0, 0, 1): Image.Transpose.FLIP_LEFT_RIGHT,
+    (1, 0, 0, -1): Image.Transpose.FLIP_TOP_BOTTOM,
+    (0, 1, 1, 0): Image.Transpose.TRANSPOSE,
+    (0, -1, -1, 0): Image.Transpose.TRANSVERSE,
+}
+"""a, b, c and d of a track's matrix -> how players show it.  The first is that of a phone that is held upright."""
+
+
+@pytest.mark.parametrize("matrix", TURNS, ids=str)
+def test_frames_are_turned_and_mirrored_as_the_file_says(matrix: tuple[int, ...], tmp_path: Path) -> None:
+    pixels = np.random.default_rng(0).integers(0, 256, (16, 32, 3), np.uint8)
+    content = bytearray(write_video(tmp_path / "phone.mov", [pixels] * 2).read_bytes())
+    a, b, c, d = (entry << 16 for entry in matrix)
+    struct.pack_into(">5i", content, content.rindex(b"tkhd") + 44, a, b, 0, c, d)
+    (tmp_path / "phone.mov").write_bytes(content)
+    shown = np.asarray(Image.fromarray(pixels).transpose(TURNS[matrix]))
+    np.testing.assert_array_equal([frame.pixels for frame in read_frames(str(tmp_path / "phone.mov"))], [shown] * 2)
 
 
 @pytest.mark.slow

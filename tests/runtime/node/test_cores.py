@@ -19,6 +19,7 @@ from drlctl.runtime.artifacts import manifest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.inference import engine
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Failure, Result
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.server import ServerMachine
@@ -87,6 +88,21 @@ def test_inputs_wait_within_a_bound_of_memory() -> None:
     edge.handle(done(runs(outs[0])[0], 1.01))
     assert [type(message) for message in sent(edge.handle(work(3, 1.02, WHOLE, 0)), "down")] == [Ack]
     assert runs(edge_with(max_input_bytes=1).handle(work(0, 1.0, WHOLE, 0))), "a single input always fits"
+
+
+def test_a_tenant_has_only_its_share_of_that_memory() -> None:
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="small"), TenantConfig(name="large", weight=3)))
+    edge = edge_with(max_input_bytes=4 * image().nbytes, tenancy=tenancy)
+
+    def is_refused(number: int, tenant: str, at_s: float) -> bool:
+        event = work(number, at_s, WHOLE, 0)
+        out = edge.handle(replace(event, message=replace(event.message, tenant=tenant)))
+        return any(isinstance(message, Failure) and message.status == "overload" for message in sent(out, "down"))
+
+    assert [is_refused(number, "large", 1.0) for number in range(4)] == [False, False, False, True]
+    assert [is_refused(4, "small", 1.0), is_refused(5, "", 1.0)] == [False, True]
+    edge.handle(tick(3.0))
+    assert [edge.node.pipeline.usage.of(name).num_bytes for name in tenancy.names] == [0, 0], "their deadlines have passed"
 
 
 @pytest.mark.timed

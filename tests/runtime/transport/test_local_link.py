@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import PeerLost
-from drlctl.runtime.messages import Submit
+from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.transport import local_link
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.local_link import LocalLink
+from tests.runtime.node.device.test_device_machine import outcome_of
 from tests.runtime.node.test_process import serving
+from tests.runtime.protocol_helpers import make_device, received
 
 LIMIT_S = 30.0
 SUBMIT = Submit(request_id=0, model="digits-cnn", deadline_s=LIMIT_S, with_output=True)
@@ -28,6 +34,26 @@ def test_each_request_gets_its_own_outcome(digits_model: Path) -> None:
         wrong = device.local.send(SUBMIT, [], time.perf_counter()).result(LIMIT_S)[0]
     assert [outcome.prediction for outcome in outcomes] == [logits.argmax() for (logits,) in outputs] == examples.labels[:10].tolist()
     assert (late.status, wrong.status) == ("deadline", "bad_input")
+
+
+def test_no_request_waits_for_a_loop_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_link, "LATE_S", 0.0)
+    monkeypatch.setattr(local_link, "WATCH_EVERY_S", 0.001)
+    device = make_device()
+    with closing(LocalLink(lambda: None)) as link:
+
+        def run_loop() -> None:
+            while link.inbox:
+                link.deliver(outcome_of(device.handle(received(link.inbox.popleft()[0], at_s=1.0))), NO_PAYLOAD)
+
+        patient = link.send(SUBMIT, [], time.perf_counter())
+        assert isinstance(link.send(replace(SUBMIT, deadline_s=0.0), [], time.perf_counter()).exception(LIMIT_S), PeerLost)
+        assert isinstance(link.send(SUBMIT, [], time.perf_counter()).exception(0), PeerLost)
+        assert (len(link.inbox), patient.done()) == (2, False)
+        run_loop()
+        later = link.send(SUBMIT, [], time.perf_counter())
+        run_loop()
+        assert [type(reply.result(0)[0]) for reply in (patient, later)] == [Outcome, Outcome]
 
 
 def test_no_request_waits_for_a_device_that_has_stopped() -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
@@ -293,6 +294,30 @@ def test_a_non_finite_answer_is_a_failure() -> None:
     device.handle(submit(1, 1.0, decision((3, 3))))
     bad = np.full((1, 3), np.nan, dtype=np.float32)
     assert outcome_of(device.handle(computed(1, 1.0, 1.1, [bad]))).status == "internal"
+
+
+NAN = np.full((1, 3), np.nan, np.float32)
+
+
+@pytest.mark.parametrize("varying", [False, True])
+@pytest.mark.parametrize(
+    ("outputs", "exit", "is_passed_on"),
+    [([NAN], 1, True), ([NAN], 2, False), ([NAN[:, :2]], 1, False), ([NAN.T], 1, False), ([LOGITS.astype(np.int32)], 1, False)],
+)
+def test_only_outputs_of_the_right_type_pass_as_not_finite(outputs: list[np.ndarray], exit: int, is_passed_on: bool, varying: bool) -> None:
+    """A user's network may turn the client's floats into NaN. Any other output is the fault of a node, and no client gets it."""
+    tiny = tiny_manifest()
+    manifest = msgspec.structs.replace(
+        tiny,
+        variants={"fp32": msgspec.structs.replace(tiny.variants["fp32"], varying=varying)},
+        own_inputs=(TensorType(name="x", dtype="float32", shape=(1, 2)),),
+        own_outputs=(TensorType(name="y", dtype="float32", shape=(None, 3)),),
+    )
+    device = make_device(manifest=manifest)
+    message = Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((0, 3)), with_output=True)
+    device.handle(received(message, [np.ones((1, 2), np.float32)], at_s=1.0))
+    (send,) = device.handle(received(Result(request_id=1, exit=exit, spans=(Span(),)), outputs, at_s=1.1, source="up"))
+    assert (send.message.status, bool(send.payload.frames)) == ("bad_input" if is_passed_on else "internal", is_passed_on)
 
 
 @pytest.mark.parametrize("exit", [-1, 2])

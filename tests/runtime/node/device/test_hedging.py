@@ -60,6 +60,7 @@ def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None
     assert outcome.energy_joules == pytest.approx(sending_joules + 2.0 * (1.38 - HEDGE_AT_S))
     assert not sent(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])), "down")
     assert not device.requests
+    assert device.node.pipeline.usage.of("").num_requests == 0
 
 
 @pytest.mark.parametrize("status", ["overload", "deadline", "peer_lost", "internal", None])

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
+from msgspec.structs import replace
 
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, StreamName, Streams
+from drlctl.runtime.transport.codecs.payload import pack
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
 ANSWER = ExitAnswer(prediction=1, confidence=0.5, exit=0)
@@ -31,6 +34,29 @@ def test_a_stream_knows_its_own_answers_only() -> None:
     assert streams.answer(named("door")) == ANSWER
     streams.forget(0)
     assert streams.answer(named("door")) is None
+
+
+def test_a_stream_whose_time_goes_back_begins_again() -> None:
+    """So it is if a client sends a second video file."""
+    streams = Streams(CONFIG)
+    reasons = []
+    for at_s in (100.0, 0.0, 1.0, 10.0):
+        result = streams.check(named("door"), FRAME, at_s)
+        reasons.append(result.reason)
+        if not result.skip:
+            streams.processed(named("door"), result, ANSWER)
+    assert reasons == ["first", "first", "unchanged", "stale"]
+
+
+def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.runtime.protocol.reuse.streams.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes)
+    streams = Streams(CONFIG)
+    for name in "xy":
+        streams.processed(named(name, client=1), streams.check(named(name, client=1), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME])))
+    streams.forget(1)
+    for name in "aabbc":
+        streams.processed(named(name), streams.check(named(name), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME])))
+    assert [streams.answer(named(name)) is not None for name in "abc"] == [False, True, True]
 
 
 def test_the_stream_that_was_silent_for_longest_is_forgotten_first() -> None:
