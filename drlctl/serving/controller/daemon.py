@@ -52,7 +52,7 @@ from drlctl.serving.controller.bundle_source import BundleSource
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorder
-from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
@@ -140,8 +140,8 @@ class Daemon:
         self._catalogue = decisions_digest(loaded.cost_model.decisions)
         self._rollout = self._supervisor.rollout()
         """As the devices were last told."""
-        self._sent_bundles: set[tuple[bytes, str]] = set()
-        """Peer and digest, since the last check."""
+        self._sent_bundles: set[tuple[str, str]] = set()
+        """Device and digest, since the last check."""
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
@@ -228,6 +228,7 @@ class Daemon:
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
                 self._check()
+                self._roll_out(router)
 
     def _check(self) -> None:
         self._checked_at_s = self._ticked_at_s
@@ -255,6 +256,7 @@ class Daemon:
         except MalformedMessage:
             self.metrics.malformed.inc()
             return  # without a request id there is no answer, and the device times out
+        sender = Sender(peer, router.sender)
         if isinstance(message, StatusQuery) and not payload.specs:  # every role may ask
             self._send(router, peer, self._report(message.request_id))
         elif router.sender is not None and "peer" not in router.sender.roles:
@@ -262,45 +264,45 @@ class Daemon:
         elif isinstance(message, Observation) and not payload.specs:
             started_s = time.perf_counter()
             self._heard_at_s = self._ticked_at_s
-            answer = self._supervisor.answer(peer, message)
+            answer = self._supervisor.answer(sender, message)
             decided_s = time.perf_counter() - started_s
             self._send(router, peer, answer.message)
             self.metrics.answered(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
-            self._read(peer, msgspec.structs.replace(message, origins=()) if is_large else message)
-            self._send(router, peer, self._supervisor.rollout(peer))
+            self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
+            self._send(router, peer, self._supervisor.rollout(sender))
             self._roll_out(router)
         elif isinstance(message, BundleQuery) and not payload.specs:
-            self._send_bundle(router, peer, message.digest)
+            self._send_bundle(router, sender, message.digest)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
             text = f"a controller answers an Observation without tensors, got {type(message).__name__} with {len(payload.specs)}"
             self._refuse(router, peer, message, text)
 
-    def _read(self, peer: bytes, report: DeviceReport) -> None:
+    def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:
-            self._supervisor.read(peer, report, self._ticked_at_s)
+            self._supervisor.read(sender, report, self._ticked_at_s)
         except Exception:  # whatever a report causes, decisions go on
             self.metrics.malformed.inc()
             if self._ticked_at_s - self._logged_at_s > LOG_EVERY_S:
                 self._logged_at_s = self._ticked_at_s
-                log.exception("a report of %r caused an error in the controller; please report it", report.name)
+                log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
-    def _send_bundle(self, router: Router, peer: bytes, digest: str) -> None:
-        """Send a bundle of the rollout, but at most once a second to a peer.  A device with an old rollout gets the next one anyway."""
+    def _send_bundle(self, router: Router, sender: Sender, digest: str) -> None:
+        """Send a bundle of the rollout, but at most once a second to a device.  One with an old rollout gets the next one anyway."""
         files = self._supervisor.files(digest)
-        if files is not None and (peer, digest) not in self._sent_bundles:
-            self._sent_bundles.add((peer, digest))
-            self._send(router, peer, BundleFound(digest=digest), [np.frombuffer(data, np.uint8) for data in files])
+        if files is not None and (sender.device_id, digest) not in self._sent_bundles:
+            self._sent_bundles.add((sender.device_id, digest))
+            self._send(router, sender.connection, BundleFound(digest=digest), [np.frombuffer(data, np.uint8) for data in files])
 
     def _roll_out(self, router: Router) -> None:
         """Tell all devices at once if the policies or the turn have changed."""
         if (rollout := self._supervisor.rollout()) != self._rollout:
             self._rollout = rollout
-            for peer in self._supervisor.devices:
-                self._send(router, peer, self._supervisor.rollout(peer))
+            for device in self._supervisor.devices.values():
+                self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
         beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}

@@ -6,7 +6,7 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -20,6 +20,8 @@ STEP_S, SPAN_S = 2, 600
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_EVENTS = 50
+
+T = TypeVar("T")
 
 
 class DecisionBasis(NamedTuple):
@@ -65,16 +67,44 @@ class Event(msgspec.Struct, frozen=True):
     text: str
 
 
+class FairLog(Generic[T]):
+    """The last entries of several devices.  The device with the most makes room, so none can push out those of the others."""
+
+    def __init__(self, max_entries: int) -> None:
+        self._max_entries = max_entries
+        self._numbers = itertools.count()
+        self._by_device: dict[str, deque[tuple[int, T]]] = {}
+
+    def add(self, device: str, entry: T) -> T | None:
+        """Keep an entry, and return the one that has made room, if any."""
+        number = next(self._numbers)
+        self._by_device.setdefault(device, deque()).append((number, entry))
+        if number < self._max_entries:
+            return None
+        most = max(self._by_device[device], *self._by_device.values(), key=len)
+        _, dropped = most.popleft()
+        if not most:
+            self._by_device = {name: entries for name, entries in self._by_device.items() if entries}
+        return dropped
+
+    def entries(self) -> list[T]:
+        """A copy, the oldest first.  Any thread may call it."""
+        numbered = [each for entries in self._by_device.copy().values() for each in entries.copy()]
+        return [entry for _, entry in sorted(numbered, key=lambda each: each[0])]
+
+
 class History:
-    """One thread adds.  Others may copy the attributes."""
+    """One thread adds.  Others may read."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
         self._numbers = itertools.count(1)
-        self.requests: deque[Request] = deque(maxlen=MAX_REQUESTS)
-        self.missed: deque[Request] = deque(maxlen=MAX_MISSED)
+        self.requests = FairLog[Request](MAX_REQUESTS)
+        self.complete_since_s = 0.0
+        """`requests` has all that were reported after this time."""
+        self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
-        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self.events = FairLog[Event](MAX_EVENTS)
         self._points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
         self._step: list[Request] = []
 
@@ -86,13 +116,14 @@ class History:
             self._step = []
             self._points.append(point_of(step))
         self._step.append(request)
-        self.requests.append(request)
+        if (dropped := self.requests.add(device, request)) is not None:
+            self.complete_since_s = max(self.complete_since_s, dropped.at_s)
         if ended.status != "ok":
-            self.missed.append(request)
+            self.missed.add(device, request)
 
-    def note(self, text: str) -> None:
-        """An event has happened."""
-        self.events.append(Event(self.clock(), text))
+    def note(self, text: str, device: str = "") -> None:
+        """An event has happened.  `device`: the one that has caused it, if any."""
+        self.events.add(device, Event(self.clock(), text))
 
     def points(self) -> list[Point]:
         """The finished steps that had requests."""
@@ -105,7 +136,7 @@ class History:
 
     def find(self, number: int) -> Request | None:
         """The request with this number, if it is still kept."""
-        return next((request for request in (*self.missed.copy(), *self.requests.copy()) if request.number == number), None)
+        return next((request for request in (*self.missed.entries(), *self.requests.entries()) if request.number == number), None)
 
 
 def point_of(requests: list[Request]) -> Point:

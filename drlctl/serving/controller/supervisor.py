@@ -4,7 +4,9 @@
     observation --> the policy in use; during drift, the corrected queue price
 
 Devices decide with bundles themselves, and their reports say what they did.  They send observations only if they have no bundle for a
-model.  One thread calls the methods.  Other threads may read the attributes and properties.
+model.  With keys, a device is its key: all connections of a key have one name, one place and one vote.
+
+One thread calls the methods.  Other threads may read the attributes and properties.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer, plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
     Decided,
@@ -48,12 +51,33 @@ SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
 
 
+class Sender(NamedTuple):
+    """The origin of a message."""
+
+    connection: bytes
+    """ZeroMQ's id, which the sender can choose."""
+    holder: Holder | None = None
+    """Of its key; None without keys."""
+
+    @property
+    def bound_name(self) -> str:
+        """The name of its key.  Empty if it may name itself: without keys, or with the controller's own, which may do everything."""
+        return "" if self.holder is None or self.holder.is_self else self.holder.name
+
+    @property
+    def device_id(self) -> str:
+        """The same for all connections of a key with a bound name."""
+        return self.holder.key if self.holder is not None and self.bound_name else f"connection {self.connection.hex()}"
+
+
 @dataclass(slots=True)
 class ReportingDevice:
     """A device that sends reports."""
 
     name: str
-    """Its own name, with a number if another device has the same."""
+    """That of its key, else its own, with a number if another device has the same."""
+    sender: Sender
+    """Of its last report."""
     report: DeviceReport
     heard_at_s: float
 
@@ -70,7 +94,7 @@ class _Deployed:
 
     policy: GuardedPolicy
     comparison: RequestComparer
-    watches: dict[bytes, DriftWatch] = field(default_factory=dict)
+    watches: dict[str, DriftWatch] = field(default_factory=dict)
 
     @property
     def loaded(self) -> LoadedPolicy:
@@ -102,7 +126,8 @@ class Supervisor:
         """The operator's policy prices all requests, so that a learner cannot flatter its own."""
         self._candidate: _Candidate | None = None
         self._last_verdict = ""
-        self.devices: dict[bytes, ReportingDevice] = {}
+        self.devices: dict[str, ReportingDevice] = {}
+        """By `Sender.device_id`."""
         self.history = History()
 
     @property
@@ -119,7 +144,7 @@ class Supervisor:
     def drift(self) -> dict[str, tuple[Drift, ...]]:
         """The drift from the policy in use, by the name of the device."""
         watches = self._present.watches.copy()
-        return {device.name: watches[peer].drift for peer, device in self.devices.copy().items() if peer in watches}
+        return {device.name: watches[device_id].drift for device_id, device in self.devices.copy().items() if device_id in watches}
 
     @property
     def is_testing(self) -> bool:
@@ -141,14 +166,15 @@ class Supervisor:
 
     # ------------------------------------------------------------ rollouts, questions and reports
 
-    def rollout(self, peer: bytes | None = None) -> Rollout:
-        """The policies for a device; without `peer`, for one that takes part in trials."""
+    def rollout(self, sender: Sender | None = None) -> Rollout:
+        """The policies for a device; without `sender`, for one that takes part in trials."""
         present = self.loaded.ref(self._max_drift)
         if (candidate := self._candidate) is None:
             return Rollout(present=present)
-        watches = candidate.deployed.watches
-        takes_part = peer is None or (peer in watches and not watches[peer].beyond)
-        turn = candidate.trial.turn if takes_part else None
+        turn = candidate.trial.turn
+        if sender is not None:
+            watch = candidate.deployed.watches.get(sender.device_id)
+            turn = candidate.trial.turn_of(self.devices[sender.device_id].name) if watch is not None and not watch.beyond else None
         return Rollout(present=present, candidate=candidate.deployed.loaded.ref(self._max_drift), turn=turn)
 
     def files(self, digest: str) -> BundleFiles | None:
@@ -156,37 +182,49 @@ class Supervisor:
         deployed = self._find(digest)
         return deployed.loaded.bundle.files if deployed is not None and deployed.loaded.bundle is not None else None
 
-    def answer(self, peer: bytes, observation: Observation) -> Reply:
+    def answer(self, sender: Sender, observation: Observation) -> Reply:
         """Decide one request of a device."""
-        watch = self._present.watches.get(peer)
+        watch = self._present.watches.get(sender.device_id)
         return self._present.policy.answer(observation, watch if watch is not None and watch.beyond else None)
 
-    def read(self, peer: bytes, report: DeviceReport, at_s: float) -> None:
+    def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
-        known = self.devices.get(peer)
+        device_id = sender.device_id
+        known = self.devices.get(device_id)
         if known is None and len(self.devices) >= MAX_DEVICES:
             return
-        name = known.name if known is not None and known.name == report.name else self._free_name(report.name, peer)
-        self.devices[peer] = device = ReportingDevice(name, report, at_s)
+        wanted = sender.bound_name or report.name
+        name = known.name if known is not None and known.name == wanted else self._free_name(wanted, device_id)
+        self.devices[device_id] = device = ReportingDevice(name, sender, report, at_s)
         if device.trouble and (known is None or not known.trouble):
-            self._tell("a device does not decide as it should", "reason", f"{name} {device.trouble}", "warning")
+            self._tell("a device does not decide as it should", "reason", f"{name} {device.trouble}", "warning", name)
         with np.errstate(all="ignore"):  # devices may report any number
-            self._compare(peer)
-            self._count(peer)
-        if self._candidate is not None and self._candidate.trial.verdict is not None:
-            self._conclude(self._candidate, self._candidate.trial.verdict)
+            self._compare(device_id)
+            self._count(device_id)
+        self._advance(at_s)
 
     def tick(self, at_s: float) -> None:
-        """Forget silent devices."""
-        for peer, device in list(self.devices.items()):
+        """Forget silent devices, and let the time of a trial pass."""
+        for device_id, device in list(self.devices.items()):
             if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
-                self._tell("a device is silent", "device", self.devices.pop(peer).name, "warning")
+                self._tell("a device is silent", "device", self.devices.pop(device_id).name, "warning")
                 for deployed in (self._operators, *self._watched()):
-                    deployed.watches.pop(peer, None)
+                    deployed.watches.pop(device_id, None)
+        self._advance(at_s)
 
-    def _free_name(self, name: str, peer: bytes) -> str:
+    def _advance(self, at_s: float) -> None:
+        if (candidate := self._candidate) is None:
+            return
+        phase = candidate.trial.phase
+        candidate.trial.advance((device.name for device in self.devices.values()), at_s)
+        if candidate.trial.verdict is not None:
+            self._conclude(candidate, candidate.trial.verdict)
+        elif candidate.trial.phase != phase:
+            self._tell("a candidate is on trial", "digest", candidate.deployed.loaded.digest[:12])
+
+    def _free_name(self, name: str, device_id: str) -> str:
         """A device that has connected again gets its name back when its old connection is forgotten."""
-        taken = {device.name for other, device in self.devices.items() if other != peer}
+        taken = {device.name for other, device in self.devices.items() if other != device_id}
         return next(free for free in itertools.chain([name], (f"{name} ({n})" for n in itertools.count(2))) if free not in taken)
 
     def _watched(self) -> list[_Deployed]:
@@ -195,19 +233,19 @@ class Supervisor:
     def _find(self, digest: str) -> _Deployed | None:
         return next((deployed for deployed in self._watched() if deployed.loaded.digest == digest), None)
 
-    def _compare(self, peer: bytes) -> None:
-        device = self.devices[peer]
+    def _compare(self, device_id: str) -> None:
+        device = self.devices[device_id]
         for deployed in self._watched():
-            if peer not in deployed.watches:
-                deployed.watches[peer] = DriftWatch(deployed.comparison, self._max_drift)
-            watch = deployed.watches[peer]
+            if device_id not in deployed.watches:
+                deployed.watches[device_id] = DriftWatch(deployed.comparison, self._max_drift)
+            watch = deployed.watches[device_id]
             before = watch.beyond
             watch.read(device.report, device.heard_at_s)
             for sentence in log_drift(device.name, before, watch) if deployed is self._present else ():
-                self.history.note(sentence)
+                self.history.note(sentence, device.name)
 
-    def _count(self, peer: bytes) -> None:
-        device = self.devices[peer]
+    def _count(self, device_id: str) -> None:
+        device = self.devices[device_id]
         origins = device.report.origins_by_id
         now_s = time.time()
         recorded = []
@@ -220,12 +258,12 @@ class Supervisor:
             self._metrics.decisions.count(ended.decided_by, origin.reason)
             deployed = self._find(origin.digest) if origin.digest else self._present
             is_for_policy = origin.observation.model == self._present.policy.model
-            basis = DecisionBasis(deployed.loaded, deployed.watches[peer].rule.cost_model) if deployed and is_for_policy else None
+            basis = DecisionBasis(deployed.loaded, deployed.watches[device_id].rule.cost_model) if deployed and is_for_policy else None
             self.history.add(device.name, ended, cost, origin, basis)
             if not is_for_policy:
                 continue
             if self._candidate is not None:
-                self._test(self._candidate, peer, ended, origin, cost)
+                self._test(self._candidate, device_id, ended, origin, cost)
             recorded.append(
                 Recorded(
                     at_s=now_s - origin.age_s,
@@ -241,12 +279,13 @@ class Supervisor:
         if self._recorder is not None:
             self._recorder.add(recorded)
 
-    def _test(self, candidate: _Candidate, peer: bytes, ended: Ended, origin: DecisionOrigin, cost: float) -> None:
+    def _test(self, candidate: _Candidate, device_id: str, ended: Ended, origin: DecisionOrigin, cost: float) -> None:
         """Count a request for the shadow or the trial."""
         is_of_candidate = ended.decided_by == "policy" and origin.digest == candidate.deployed.loaded.digest
-        candidate.trial.reported(origin.turn, cost, is_of_candidate, self.devices[peer].heard_at_s)
-        if candidate.trial.phase == "shadow" and origin.reason in ("policy", "drift") and ended.decision is not None:
-            self._shadow(candidate, peer, origin.observation, ended.decision)
+        name = self.devices[device_id].name
+        candidate.trial.reported(name, origin.turn, cost, has_failed=ended.status != "ok", is_of_candidate=is_of_candidate)
+        if candidate.trial.is_shadowing(name) and origin.reason in ("policy", "drift") and ended.decision is not None:
+            self._shadow(candidate, device_id, origin.observation, ended.decision)
 
     # ------------------------------------------------------------ changing the policy
 
@@ -273,9 +312,9 @@ class Supervisor:
     def _deploy(self, loaded: LoadedPolicy) -> _Deployed:
         return _Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model))
 
-    def _shadow(self, candidate: _Candidate, peer: bytes, observation: Observation, given: Decision) -> None:
+    def _shadow(self, candidate: _Candidate, device_id: str, observation: Observation, given: Decision) -> None:
         """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""
-        rule = self._present.watches[peer].rule
+        rule = self._present.watches[device_id].rule
         if given not in rule.cost_model:  # the device has another policy
             return
         own = candidate.deployed.policy.answer(observation)
@@ -283,10 +322,8 @@ class Supervisor:
         own_cost = None
         if isinstance(own.message, Decided) and own.reason != "non_finite":
             own_cost = costs[rule.cost_model.find(own.message.decision)]
-        is_drifting = bool(candidate.deployed.watches[peer].beyond)
-        candidate.trial.shadowed(costs[rule.cost_model.find(given)], own_cost, is_drifting)
-        if candidate.trial.phase == "trial" and candidate.trial.verdict is None:
-            self._tell("a candidate is on trial", "digest", candidate.deployed.loaded.digest[:12])
+        is_drifting = bool(candidate.deployed.watches[device_id].beyond)
+        candidate.trial.shadowed(self.devices[device_id].name, costs[rule.cost_model.find(given)], own_cost, is_drifting=is_drifting)
 
     def _conclude(self, candidate: _Candidate, verdict: Verdict) -> None:
         if verdict.result == "accepted":
@@ -299,10 +336,10 @@ class Supervisor:
         self.history.note(self._last_verdict)
         log_state(f"a candidate is {result}", {"digest": digest, "reason": verdict.reason}, "info" if result == "accepted" else "warning")
 
-    def _tell(self, text: str, name: str, value: str, level: str = "info") -> str:
-        """Put a change into the log and on the page, and return it as a sentence."""
+    def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> str:
+        """Put a change into the log and on the page, and return it as a sentence.  `device`: the one that has caused it."""
         log_state(text, {name: value}, level)
-        self.history.note(f"{text}: {value}")
+        self.history.note(f"{text}: {value}", device)
         return f"{text}: {value}"
 
 

@@ -1,42 +1,52 @@
-"""The two tests that a learner's policy must pass before it replaces the one in use.
+"""The tests that a candidate must pass before it replaces the policy or the release in use.
 
     shadow    The candidate decides the same requests, and its decisions are only priced by predictions.
     trial     Candidate and present policy take turns, and the measured costs of neighbouring turns are compared.
 
-The controller tells all devices whose turn it is.
-With turns, a change of the load hits both policies alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
+All devices have the same turn, so a candidate also pays for the queues that it causes on a shared edge.
+With turns, a change of the load hits both sides alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
 Science 2023.
+
+Each device has one vote (votes.py), however much it reports.  A candidate needs more than half of all votes, and fails when half are
+finally against it.  So if three of four devices agree, the fourth changes nothing.
 """
 
 from __future__ import annotations
 
-import math
 import statistics
-from collections import Counter
+import zlib
+from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
+import msgspec
+
 from drlctl.runtime.messages import TrialTurn
-from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
+from drlctl.serving.controller.votes import (
+    HARM_FACTOR,
+    LEARNERS_POLICY,
+    NUM_PAIRS,
+    SHADOW_REQUESTS,
+    SHADOW_S,
+    TrialRules,
+    Vote,
+    Voter,
+    shadow_vote,
+)
 
-SHADOW_REQUESTS = 200
-SHADOW_TOLERANCE = 0.25
-"""Share by which the candidate's predicted cost may be higher.  A good policy pays more now if that saves later requests more."""
-TURN_REQUESTS = 40
-"""A turn ends when so many of its requests are reported.  It also has those that begin before the devices hear of the next."""
-ROLLOUT_S = 2.0
-"""Time in which devices hear of a turn and report on it.  After it, a turn also ends if other requests are reported."""
-NUM_PAIRS = 12
-TRIAL_TOLERANCE = 0.05
-"""Share by which the candidate's measured cost may be higher at the end, if that can be chance."""
-T_95 = 1.796
-"""One-sided 95 % quantile of Student's t with NUM_PAIRS - 1 degrees of freedom."""
-EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
-"""The trial ends early if the candidate costs this share more in so many pairs in a row."""
-MAX_REQUESTS, MAX_TURNS = 6000, 80
-"""A candidate fails if the shadow has not ended after so many requests, or the trial after so many turns.  It needs 26."""
+ROUND_REQUESTS = 80
+"""A device's requests in a round: the turns of which the candidate has one.  A turn ends when most devices have reported their part."""
+LONGEST_TURN_S = 4.0
+"""After this time a turn ends if it has had any request, so that slow devices do not hold it up."""
+GATHER_S = 2.0
+"""Time without a verdict after the start, in which devices connect to a controller that has just started.  They try four times a second."""
+LEFT_OUT_REQUESTS = 200
+"""A device that has had so many requests when patience ends, and has measured nothing, votes against the candidate."""
 MAX_MISSES = 3
-"""A request counts at most as much as so many misses, so that one wrong report cannot outweigh all others."""
+"""A request counts at most as much as so many misses, so that one odd request cannot outweigh all others."""
+MAX_COST = 1e12
+"""The limit if misses are free.  It keeps sums finite."""
 
+Phase = Literal["shadow", "trial"]
 Result = Literal["accepted", "rejected", "rolled_back"]
 
 
@@ -47,96 +57,202 @@ class Verdict(NamedTuple):
     reason: str
 
 
+class TrialState(msgspec.Struct, kw_only=True):
+    """All that a trial has seen.  Its clock counts the seconds of the phase, and stands still while no controller runs."""
+
+    phase: Phase
+    now_s: float = 0.0
+    turn: int = 0
+    turn_began_at_s: float = 0.0
+    voters: dict[str, Voter] = {}
+    """By the name of the device."""
+    verdict: Verdict | None = None
+
+
 class Trial:
-    """Counts the costs of both policies, and has a `verdict` when it has seen enough."""
+    """Counts the votes of the devices, and has a `verdict` when they suffice.
 
-    def __init__(self, miss_cost: float) -> None:
-        """`miss_cost`: that of a request without an answer."""
-        self._highest_cost = MAX_MISSES * miss_cost or math.inf
-        self.verdict: Verdict | None = None
-        self._shadow: list[tuple[float, float, bool]] = []
-        self._turn = 0
-        self._turn_began_at_s = 0.0
-        self._num_seen = 0
-        """Reported requests since the shadow or the turn began."""
-        self._num_decided = Counter[int]()
-        self._turns: dict[int, list[float]] = {}
-        self._pairs: list[tuple[float, float]] = []
-        """Mean costs of the present policy and of the candidate."""
+    Give it requests with `reported` and `shadowed`.  Call `advance` after each report, and about once a second.
+    """
+
+    def __init__(self, miss_cost: float, rules: TrialRules = LEARNERS_POLICY, state: TrialState | None = None) -> None:
+        """`miss_cost`: that of a request without an answer.  `state`: of an earlier Trial with these rules, which this one continues."""
+        self._highest_cost = MAX_MISSES * miss_cost or MAX_COST
+        self._rules = rules
+        self.state = state or TrialState(phase="shadow" if rules.has_shadow else "trial")
+        self._started_at_s: float | None = None
+        self._advanced_at_s = 0.0
+        self.progress = 0.0
+        """Finished share of the phase, at the median device.  Other threads may read it."""
 
     @property
-    def phase(self) -> Literal["shadow", "trial"]:
+    def phase(self) -> Phase:
         """The test that is running."""
-        return "shadow" if len(self._shadow) < SHADOW_REQUESTS else "trial"
+        return self.state.phase
 
     @property
-    def progress(self) -> float:
-        """Finished share of that test."""
-        return len(self._shadow) / SHADOW_REQUESTS if self.phase == "shadow" else len(self._pairs) / NUM_PAIRS
-
-    def shadowed(self, present_cost: float, candidate_cost: float | None, is_drifting: bool) -> None:
-        """Add the predicted costs of one request.  None: the candidate had no decision.  `is_drifting`: from the candidate's cost model."""
-        if candidate_cost is None:
-            self.verdict = Verdict("rejected", "it had no decision for a request")
-            return
-        self._shadow.append((present_cost, candidate_cost, is_drifting))
-        if len(self._shadow) == SHADOW_REQUESTS:
-            present_costs, candidate_costs, drifting = zip(*self._shadow, strict=True)
-            present, candidate = statistics.fmean(present_costs), statistics.fmean(candidate_costs)
-            if statistics.fmean(drifting[SHADOW_REQUESTS // 2 :]) > 0.75:  # a drift of the load shows only after many requests
-                self.verdict = Verdict("rejected", "it was trained for other machines, links or loads than these")
-            elif not candidate <= present * (1 + SHADOW_TOLERANCE):
-                self.verdict = Verdict("rejected", f"its predicted cost is {candidate:.3f} against {present:.3f}")
+    def verdict(self) -> Verdict | None:
+        """None while the tests go on."""
+        return self.state.verdict
 
     @property
     def turn(self) -> TrialTurn | None:
         """The present turn; None in the shadow."""
-        return TrialTurn(number=self._turn, is_candidates=is_candidates(self._turn)) if self.phase == "trial" else None
+        number = self.state.turn
+        return TrialTurn(number=number, is_candidates=is_candidates(number, self._rules.one_in)) if self.phase == "trial" else None
 
-    def reported(self, turn: int | None, cost: float, is_of_policy: bool, at_s: float) -> None:
-        """Add a request with its measured cost, and go on to the next turn if that is due.  `turn`: None if it belongs to none."""
-        self._num_seen += 1
-        if self.phase == "shadow":
-            self._turn_began_at_s = at_s
-            if self._num_seen > MAX_REQUESTS:
-                self.verdict = Verdict("rejected", "it could decide too few of the requests")
+    def turn_of(self, device: str) -> TrialTurn | None:
+        """The present turn if this device takes part.  One that the candidate has harmed does not, whatever the others say."""
+        turn = self.turn
+        voter = self.state.voters.get(device)
+        if turn is None or voter is None:
+            return turn
+        is_against = voter.vote is not None and voter.vote.is_final and not voter.vote.is_for
+        return None if is_against or (turn.is_candidates and voter.harm.needs_pause) else turn
+
+    # ------------------------------------------------------------ requests
+
+    def is_shadowing(self, device: str) -> bool:
+        """Whether `shadowed` needs more requests of this device."""
+        return self.phase == "shadow" and not self._voter(device).is_done
+
+    def shadowed(self, device: str, present_cost: float, candidate_cost: float | None, *, is_drifting: bool) -> None:
+        """Add the predicted costs of one request.  None: the candidate had no decision.  `is_drifting`: from the candidate's cost model."""
+        if not self.is_shadowing(device):
             return
-        if turn is not None and turn <= self._turn:
-            self._ended(turn, cost, is_of_policy)
-        is_left_out = self._num_seen > MAX_TURN_REQUESTS and at_s - self._turn_began_at_s > ROLLOUT_S
-        if is_left_out or len(self._turns.get(self._turn, ())) >= TURN_REQUESTS:
-            self._turn += 1
-            self._turn_began_at_s = at_s
-            self._num_seen = 0
-        if self._turn >= MAX_TURNS and self.verdict is None:
-            self.verdict = Verdict("rolled_back", "it could decide too few of the requests")
+        voter = self._voter(device)
+        if candidate_cost is None:
+            voter.vote = Vote(False, "it had no decision for a request")
+            return
+        voter.unfinished.present.add(_limited(present_cost, MAX_COST))
+        voter.unfinished.candidate.add(_limited(candidate_cost, MAX_COST))
+        voter.drifting.append(is_drifting)
+        voter.measured_at_s = self.state.now_s
+        voter.num_reported = 0
+        if len(voter.drifting) == SHADOW_REQUESTS:
+            voter.vote = shadow_vote(voter.unfinished, voter.drifting)
 
-    def _ended(self, turn: int, cost: float, is_of_policy: bool) -> None:
-        """A pair of turns counts when a request ends that is a whole turn younger."""
-        self._turns.setdefault(turn, []).append(min(cost, self._highest_cost))
-        self._num_decided[turn] += is_of_policy
-        for first in sorted({known - known % 2 for known in self._turns}):
-            if turn >= first + 3 and self.verdict is None:
-                old, new = sorted((first, first + 1), key=is_candidates)
-                present = self._turns.pop(old, [])
-                candidate = self._turns.pop(new, [])
-                if min(len(present), self._num_decided.pop(new, 0)) >= TURN_REQUESTS / 2:  # else reports were lost, or a fallback decided
-                    self._pairs.append((statistics.fmean(present), statistics.fmean(candidate)))
-                    self.verdict = trial_verdict(self._pairs)
+    def reported(self, device: str, turn: int | None, cost: float, *, has_failed: bool, is_of_candidate: bool) -> None:
+        """Add a request with its measured cost.  `turn`: None if it belongs to none.
+
+        `is_of_candidate`: in the candidate's turn, False if a fallback took its place.  The cost counts all the same.
+        """
+        voter = self._voter(device)
+        voter.num_reported += 1
+        if self.phase == "shadow" or turn is None or turn > self.state.turn:
+            return
+        voter.num_in_turn += turn == self.state.turn
+        if voter.is_done:
+            return
+        cost = _limited(cost, self._highest_cost)
+        tries_candidate = is_candidates(turn, self._rules.one_in)
+        (voter.unfinished.candidate if tries_candidate else voter.unfinished.present).add(cost, has_failed=has_failed)
+        voter.num_decided += tries_candidate and is_of_candidate
+        if voter.harm.add(turn, cost, is_candidates=tries_candidate, has_failed=has_failed):
+            voter.vote = Vote(False, "its requests fail" if has_failed else f"its requests cost more than {HARM_FACTOR:g} times as much")
+
+    def _voter(self, device: str) -> Voter:
+        if device not in self.state.voters:
+            self.state.voters[device] = Voter(measured_at_s=self.state.now_s)
+        return self.state.voters[device]
+
+    # ------------------------------------------------------------ time, turns and the verdict
+
+    def advance(self, devices: Iterable[str], at_s: float) -> None:
+        """Go on to the next turn, phase or the verdict if that is due.  `devices`: all that are connected, also idle ones.
+
+        `at_s` is of any clock that is steady during the life of this object.
+        """
+        if self.verdict is not None:
+            return
+        if self._started_at_s is None:
+            self._started_at_s = self._advanced_at_s = at_s
+        self.state.now_s += max(0.0, at_s - self._advanced_at_s)
+        self._advanced_at_s = max(at_s, self._advanced_at_s)
+        for device in devices:
+            self._voter(device)
+        if self.phase == "shadow":
+            self._hear_slow_devices()
+        elif self._is_turn_over():
+            self._next_turn()
+        counted = [voter for voter in self.state.voters.values() if not self._is_overdue(voter) or self._vote_of(voter) is not None]
+        self.progress = statistics.median_low([_progress(voter) for voter in counted] or [0.0])
+        if at_s - self._started_at_s >= GATHER_S and (majority := majority_of([self._vote_of(voter) for voter in counted])) is not None:
+            self._follow(majority)
+
+    def _hear_slow_devices(self) -> None:
+        for voter in self.state.voters.values():
+            if self.state.now_s >= SHADOW_S and voter.drifting and voter.vote is None:
+                voter.vote = shadow_vote(voter.unfinished, voter.drifting)
+
+    def _is_turn_over(self) -> bool:
+        voters = self.state.voters.values()
+        if self.state.now_s - self.state.turn_began_at_s >= LONGEST_TURN_S:
+            return any(voter.num_in_turn or voter.harm.needs_pause for voter in voters)
+        turn_requests = ROUND_REQUESTS / self._rules.one_in
+        is_tried = is_candidates(self.state.turn, self._rules.one_in)
+        awaited = [voter for voter in voters if voter.num_in_turn or not self._is_overdue(voter)]
+        return 2 * sum(voter.num_in_turn >= turn_requests or (is_tried and voter.harm.needs_pause) for voter in awaited) > len(awaited)
+
+    def _next_turn(self) -> None:
+        state = self.state
+        state.turn += 1
+        state.turn_began_at_s = state.now_s
+        for voter in state.voters.values():
+            voter.num_in_turn = 0
+            if state.turn % self._rules.one_in == 0 and not voter.is_done:
+                voter.finish_pair(self._rules, state.now_s)
+
+    def _is_overdue(self, voter: Voter) -> bool:
+        return self.state.now_s - voter.measured_at_s > self._rules.patience_s
+
+    def _vote_of(self, voter: Voter) -> Vote | None:
+        """When patience with a device ends, its vote is final.  If it has none and hardly any requests, it abstains."""
+        if not self._is_overdue(voter):
+            return voter.vote
+        if voter.vote is not None:
+            return Vote(voter.vote.is_for, voter.vote.reason)
+        return Vote(False, "it could decide too few of the requests") if voter.num_reported >= LEFT_OUT_REQUESTS else None
+
+    def _follow(self, majority: Vote) -> None:
+        if self.phase == "trial":
+            self.state.verdict = Verdict("accepted" if majority.is_for else "rolled_back", majority.reason)
+        elif majority.is_for:
+            self.state = TrialState(phase="trial", voters={device: Voter(measured_at_s=0.0) for device in self.state.voters})
+            self.progress = 0.0
+        else:
+            self.state.verdict = Verdict("rejected", majority.reason)
 
 
-def is_candidates(turn: int) -> bool:
-    """Whether the candidate has this turn.  The order ABBA cancels a steady rise of the load."""
-    return turn % 4 in (1, 2)
-
-
-def trial_verdict(pairs: list[tuple[float, float]]) -> Verdict | None:
-    """The verdict on mean costs (present policy, candidate) of pairs of turns; None if more are needed."""
-    present, candidate = map(statistics.fmean, zip(*pairs, strict=True))
-    reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
-    if len(pairs) >= EARLY_PAIRS and all(new > old * (1 + EARLY_TOLERANCE) for old, new in pairs[-EARLY_PAIRS:]):
-        return Verdict("rolled_back", reason)
-    if len(pairs) < NUM_PAIRS:
+def majority_of(votes: list[Vote | None]) -> Vote | None:
+    """The side that has won; None if that is open.  `votes` has None for each device that is still measuring."""
+    in_favour = [vote for vote in votes if vote is not None and vote.is_for]
+    against = [vote for vote in votes if vote is not None and not vote.is_for]
+    if 2 * len(in_favour) > len(votes):
+        winners = in_favour
+    elif against and (2 * len(against) > len(votes) or 2 * sum(vote.is_final for vote in against) >= len(votes)):
+        winners = against
+    else:
         return None
-    chance = T_95 * statistics.stdev(new - old for old, new in pairs) / math.sqrt(len(pairs))
-    return Verdict("rolled_back" if candidate - present > min(chance, TRIAL_TOLERANCE * present) else "accepted", reason)
+    reason = statistics.median_low(vote.reason for vote in winners)
+    return Vote(winners[0].is_for, reason if len(votes) == 1 else f"{reason} ({len(winners)} of {len(votes)} devices vote so)")
+
+
+def is_candidates(turn: int, one_in: int) -> bool:
+    """Whether the candidate has this turn.  In the first round it has the last one.
+
+    Each second round mirrors the one before, as in ABBA, which cancels a steady rise of the load.  Apart from that the order is irregular,
+    so that it does not keep step with a periodic load.
+    """
+    round_number, place = divmod(turn, one_in)
+    chosen = zlib.crc32(bytes(round_number // 2 % 256)) % one_in
+    return place == (chosen if round_number % 2 else one_in - 1 - chosen)
+
+
+def _progress(voter: Voter) -> float:
+    return 1.0 if voter.vote is not None else len(voter.drifting) / SHADOW_REQUESTS + len(voter.pairs) / NUM_PAIRS
+
+
+def _limited(cost: float, highest: float) -> float:
+    """A cost that is not a number counts as the highest."""
+    return max(cost, 0.0) if cost < highest else highest

@@ -20,7 +20,7 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
-from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
+from drlctl.serving.controller.supervisor import SILENT_S, Sender, Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
@@ -181,8 +181,8 @@ def test_no_report_breaks_the_controller_or_its_page(
     report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", turn=count),))
     supervisor.offer(prepare(rule_bundle(made_at="2021")))
     for at_s in range(1, 25):
-        supervisor.answer(b"first", seen)
-        supervisor.read(b"first", report, at_s)
+        supervisor.answer(Sender(b"first"), seen)
+        supervisor.read(Sender(b"first"), report, at_s)
     json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
-    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests[-1], true_model())])
+    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests.entries()[-1], true_model())])
     assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "policy"

@@ -45,7 +45,7 @@ from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorder
-from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.device_policy import BundleOnDevice
 from tests.drlctl.bundles import make_bundle
@@ -181,16 +181,18 @@ def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tupl
     return supervisor, device_of(supervisor, b"first")
 
 
-def device_of(supervisor: Supervisor, peer: bytes) -> World:
+def device_of(supervisor: Supervisor, connection: bytes) -> World:
+    sender = Sender(connection)
+
     def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
         if isinstance(message, Observation):
-            return [(supervisor.answer(peer, message).message, NO_PAYLOAD)]
+            return [(supervisor.answer(sender, message).message, NO_PAYLOAD)]
         if isinstance(message, BundleQuery):
             return [
                 (BundleFound(digest=message.digest), pack([np.frombuffer(data, np.uint8) for data in supervisor.files(message.digest)]))
             ]
-        supervisor.read(peer, message, at_s)
-        return [(supervisor.rollout(peer), NO_PAYLOAD)]
+        supervisor.read(sender, message, at_s)
+        return [(supervisor.rollout(sender), NO_PAYLOAD)]
 
     return World(exchange)
 

@@ -84,10 +84,10 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     loaded = supervisor.loaded
     drift = supervisor.drift
     now_s = history.clock()
-    requests = list(history.requests)[::-1]
+    requests = history.requests.entries()[::-1]
     model = loaded.cost_model
-    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= RECENT_S, requests))
-    recent_s = max(now_s - recent[-1].at_s, 0.1) if len(recent) == history.requests.maxlen else RECENT_S
+    recent_s = min(max(now_s - history.complete_since_s, 0.1), RECENT_S)
+    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, requests))
     by_device: dict[str, list[Request]] = {}
     for request in recent:
         by_device.setdefault(request.device, []).append(request)
@@ -115,8 +115,8 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         deciders=Counter(map(decider_of, recent)).most_common(),
         points=history.points(),
         latest=[row_of(request, model) for request in requests[:SHOWN_REQUESTS]],
-        missed=[row_of(request, model) for request in list(history.missed)[::-1][:SHOWN_REQUESTS]],
-        events=list(history.events)[::-1],
+        missed=[row_of(request, model) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
+        events=history.events.entries()[::-1],
     )
 
 

@@ -15,7 +15,7 @@ from drlctl.serving.controller.history import History, Point
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.routes import page_routes
-from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import prepare_policy
 from drlctl.serving.http_status import HttpStatus
 from drlctl.serving.node_metrics import NodeHealth
@@ -51,7 +51,7 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     supervisor, world = supervised(max_drift=1.5)
     world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
     world.run(30)
-    explained = explain(supervisor.history.requests[-1], true_model())
+    explained = explain(supervisor.history.requests.entries()[-1], true_model())
     best = explained.candidates[0]
     assert best.is_chosen
     assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
@@ -65,7 +65,7 @@ def test_the_generalist_explains_its_decisions() -> None:
     every = build_cost_model(profile, scenario)
     supervisor = Supervisor(prepare_policy(served_policy("generalist")(every), every), Metrics(lambda: True), max_drift=2.0, recorder=None)
     device_of(supervisor, b"first").run(1)
-    best, *others = explain(supervisor.history.requests[-1], every).candidates
+    best, *others = explain(supervisor.history.requests.entries()[-1], every).candidates
     assert best.is_chosen
     assert best.preference > max(other.preference for other in others)
 
@@ -84,7 +84,7 @@ def test_the_page_in_a_browser(browser: Any) -> None:
 
     def run(seconds: float) -> None:
         world.run(seconds)
-        supervisor.devices[b"first"].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
+        supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
 
     with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=page_routes(supervisor, lambda: is_ready[0]))) as http:
         tab = browser.new_page(http_credentials={"username": "anybody", "password": "secret"})

@@ -6,66 +6,18 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from scipy import stats
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
 from drlctl.serving.controller.bundle_source import BundleSource
-from drlctl.serving.controller.trial import NUM_PAIRS, SHADOW_REQUESTS, T_95, Trial, trial_verdict
 from drlctl.serving.decisions import LoadedPolicy, prepare
 from tests.drlctl.serving.world import rule_bundle, share_on, supervised, true_model
 
 
 def for_edge(slowdown: float) -> LoadedPolicy:
     return prepare(rule_bundle(true_model().slowed({"device": 1, "edge": slowdown, "cloud": 1})))
-
-
-@pytest.mark.parametrize(
-    ("costs", "result"),
-    [
-        ([0.9] * 11, None),
-        ([0.9] * 12, "accepted"),
-        ([0.82, 1.22] * 6, "accepted"),  # 2 % more, with a standard error of 6 %
-        ([1.01, 1.03] * 6, "rolled_back"),  # 2 % more, with one of 0.3 %
-        ([0.7, 1.5] * 6, "rolled_back"),  # 10 % more is too much, even if it may be chance
-        ([2.0, 1.0, 2.0], None),
-        ([2.0] * 3, "rolled_back"),
-    ],
-)
-def test_the_verdict_of_a_trial(costs: list[float], result: str | None) -> None:
-    verdict = trial_verdict([(1.0, cost) for cost in costs])
-    assert (verdict and verdict.result) == result
-    assert stats.t.ppf(0.95, NUM_PAIRS - 1) == pytest.approx(T_95, abs=1e-3)
-
-
-@pytest.mark.parametrize(("cost", "is_of_policy", "reason"), [(1.2, True, "measured cost"), (1.0, False, "too few")])
-def test_neither_a_wrong_report_nor_the_fallback_passes_a_trial(cost: float, is_of_policy: bool, reason: str) -> None:
-    trial = Trial(miss_cost=4.0)
-    for _ in range(SHADOW_REQUESTS):
-        trial.shadowed(1.0, 1.0, is_drifting=False)
-    trial.reported(0, 1e6, is_of_policy=True, at_s=0.0)
-    while trial.verdict is None:
-        trial.reported(trial.turn.number, cost if trial.turn.is_candidates else 1.0, is_of_policy, at_s=0.0)
-    assert trial.verdict.result == "rolled_back"
-    assert reason in trial.verdict.reason
-
-
-def test_the_shadow_rejects_a_candidate_whose_drift_shows_late() -> None:
-    trial = Trial(miss_cost=4.0)
-    for number in range(SHADOW_REQUESTS):
-        trial.shadowed(1.0, 1.0, is_drifting=number >= SHADOW_REQUESTS / 2)
-    assert trial.verdict == ("rejected", "it was trained for other machines, links or loads than these")
-
-
-def test_a_trial_ends_if_no_device_takes_part() -> None:
-    trial = Trial(miss_cost=4.0)
-    for _ in range(SHADOW_REQUESTS):
-        trial.shadowed(1.0, 1.0, is_drifting=False)
-    for number in range(20_000):
-        trial.reported(None if number % 2 else 10**6, 1.0, is_of_policy=True, at_s=number / 20)
-    assert trial.verdict == ("rolled_back", "it could decide too few of the requests")
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ def test_a_daemon_adapts_to_a_link_that_stays_slow(tmp_path: Path) -> None:
         slow_load = [replace(each, at_s=100 * each.at_s) for each in last_recorded(folder, world, 100)]  # the world has no queues
         _, candidate = Learner(make_pair(), bundle, folder, None, 2048).update(slow_load, lambda *_: None)
         until(lambda: "shadow" in process.status()["learning"])
-        world.run(70)
+        until(lambda: bool(world.run(5)) and "done" not in process.status()["learning"], 60.0)
         assert process.status()["digest"] == candidate.manifest.digest, process.status()["learning"]
         assert {each.decided_by for each in world.run(1)} == {"policy"}
         assert (process.metric('drlctl_candidates_total{result="accepted"}'), process.metric("drlctl_drifting_devices")) == (1, 0)
