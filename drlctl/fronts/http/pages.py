@@ -26,6 +26,7 @@ def page_routes(controller: str = "") -> Routes:
         "/": file_route(page.replace(b"</head>", b'  <script type="module" src="try.js"></script>\n</head>'), "text/html"),
         "/page.css": file_route(packaged(LIVE_PAGE, "page.css"), "text/css"),
         "/page.js": file_route(packaged(LIVE_PAGE, "page.js"), "text/javascript"),
+        "/elements.js": file_route(packaged(LIVE_PAGE, "elements.js"), "text/javascript"),
         "/try.js": file_route(packaged(__package__, "try.js"), "text/javascript"),
         **{path: partial(_pass_on, controller, path) for path in (OF_CONTROLLER if controller else ())},
     }

@@ -1,14 +1,9 @@
 // A section on which one drops a picture, and sees the answer with its decision (api.py).
 // Models choose some of the texts, so texts enter the page only as text nodes.
 
-const SHOWN_OBJECTS = 5;
+import { html } from "./elements.js";
 
-function html(tag, classes, ...children) {
-  const element = document.createElement(tag);
-  element.className = classes;
-  element.append(...children.flat().filter(Boolean));
-  return element;
-}
+const SHOWN_OBJECTS = 5;
 
 const percent = (share) => `${(share * 100).toFixed(1)}%`;
 const chooser = Object.assign(html("input", ""), { type: "file", accept: "image/*" });

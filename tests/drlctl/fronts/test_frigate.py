@@ -17,7 +17,9 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from drlctl.fronts.frigate import FrigateConfig, FrigateServer, to_picture
+from drlctl.fronts.frigate.detector import FrigateConfig
+from drlctl.fronts.frigate.protocol import to_picture
+from drlctl.fronts.frigate.server import FrigateServer
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.launch import launch_node
@@ -25,6 +27,8 @@ from drlctl.system.client import Client
 from tests.drlctl.fronts.conftest import device_config
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
 from tests.drlctl.processes import ENVIRONMENT, until
+from tests.drlctl.system.test_own_models import node
+from tests.runtime.node.test_process import serving
 
 pytestmark = pytest.mark.timed
 
@@ -133,6 +137,19 @@ def test_a_file_runs_at_once_if_the_operator_allows_it(device: str, models: dict
         assert (plugin.handshake(header["model_name"]), plugin.detect()) == (READY, [pytest.approx(FOUND)])
         assert plugin.detect(model_type="dfine") == []
     assert [path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*.onnx")] == ["a/b/frigate.onnx"]
+
+
+def test_the_file_is_taken_while_the_device_is_away(models: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Frigate offers it only once, and the device may turn out to lack the model."""
+    monkeypatch.setattr("drlctl.fronts.frigate.server.HANDSHAKE_S", 0.01)
+    address = f"ipc://{tmp_path}/device"
+    content = (models["net"].parents[1] / "tomatoes.onnx").read_bytes()
+    with detector(address, received=tmp_path) as plugin:
+        assert plugin.handshake()["model_available"] is False
+        assert json.loads(plugin.ask({"model_data": True, "model_name": "tomatoes.onnx"}, content))["model_loaded"] is True
+        assert plugin.handshake() == READY
+        with serving(replace(node("device", models["net"]), listen=address)):
+            until(lambda: plugin.detect() == [pytest.approx(FOUND)], LIMIT_S)
 
 
 def test_frigate_gets_replies_before_the_device_starts_and_while_it_hangs(models: dict[str, Path], tmp_path: Path) -> None:

@@ -29,7 +29,8 @@ from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.inference_protocol import DATATYPES
 from drlctl.runtime.keys.keyring import make_keys, read_token
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.serving.http_status import MAX_CONNECTIONS, PagesConfig
+from drlctl.serving.http_server import MAX_CONNECTIONS
+from drlctl.serving.http_status import PagesConfig
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.processes import ENVIRONMENT, until
 from tests.drlctl.serving.controller.test_page import browser  # noqa: F401  # a fixture

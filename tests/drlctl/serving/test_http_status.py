@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from drlctl.commands.options import pages_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import make_keys
-from drlctl.serving import http_status
+from drlctl.serving import http_server
 from drlctl.serving.controller.daemon import DaemonConfig
 from drlctl.serving.http_status import HttpStatus, PagesConfig
 
@@ -135,7 +135,7 @@ def test_https(certificate: Path, tmp_path: Path) -> None:
 def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool) -> None:
     """However many there are.  Each new connection ends the oldest, also one that has not finished its TLS handshake."""
     with contextlib.ExitStack() as stack, serving(certificate=certificate if with_certificate else None) as pages:
-        monkeypatch.setattr(http_status, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
+        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
         host, port = pages.address.rpartition("/")[2].split(":")
         silent = [stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S)) for _ in range(30)]
         silent[-1].sendall(b"GET /sta")

@@ -1,6 +1,8 @@
 // Draws the snapshots (snapshot.py) and explanations (explanation.py) of a controller.
 // Devices choose some of the texts, so texts enter the page only as text nodes.
 
+import { html, present } from "./elements.js";
+
 const PARTS = ["device", "uplink", "edge", "wan", "cloud", "other"];
 const ICONS = {
   device: "M3 8h4l2-3h6l2 3h4v11H3zM12 10a3 3 0 1 0 0 6a3 3 0 1 0 0-6",
@@ -17,15 +19,7 @@ let offlineTimer = null;
 // ---------------------------------------------------------------- elements and numbers
 
 const find = (selector) => document.querySelector(selector);
-const present = (children) => children.flat().filter(Boolean);
 const fill = (selector, ...children) => find(selector).replaceChildren(...present(children));
-
-function html(tag, classes, ...children) {
-  const element = document.createElement(tag);
-  element.className = classes;
-  element.append(...present(children));
-  return element;
-}
 
 function svg(tag, attributes, ...children) {
   const element = document.createElementNS(find("svg").namespaceURI, tag);
@@ -107,7 +101,7 @@ function node(device, tier, index) {
     html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), index ? tier : device.name),
     html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
     meter(device.busy[index]),
-    seen && small(device.is_idle && !index ? "idle: reports once a minute" : `${seen.num_waiting} waiting, ${time(seen.backlog_s)} of work`),
+    seen && small(device.is_idle && !index ? "idle: reports once a minute" : `${seen.num_waiting} waiting, backlog ${time(seen.backlog_s)}`),
     label);
 }
 

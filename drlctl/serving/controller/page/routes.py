@@ -1,6 +1,6 @@
 """The addresses of the live page.
 
-/, /page.css, /page.js    the page
+/, /page.css, /*.js       the page
 /events                   server-sent events: a Snapshot each second
 /request?number=N         the Explanation of one request
 """
@@ -49,6 +49,7 @@ def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
         "/": file_route(packaged(__package__, "index.html"), "text/html"),
         "/page.css": file_route(packaged(__package__, "page.css"), "text/css"),
         "/page.js": file_route(packaged(__package__, "page.js"), "text/javascript"),
+        "/elements.js": file_route(packaged(__package__, "elements.js"), "text/javascript"),
         "/events": lambda _: StreamingResponse(events(), headers=PAGE_HEADERS, media_type="text/event-stream"),
         "/request": explanation,
     }

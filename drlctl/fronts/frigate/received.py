@@ -45,7 +45,7 @@ class ReceivedModels:
         self._loaded = (file_name, session)
         add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes", "--mean", "0", "--std", "1"]
         details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled PICTURES"}
-        log_state("Frigate's model runs here, without offloading", details, "warning")
+        log_state("Frigate's model is loaded; it runs here, without offloading, if the device lacks it", details, "warning")
 
     def detect(self, tensor: np.ndarray, model_type: str) -> tuple[list[list[float]], int, int]:
         """The objects in Frigate's tensor, as rows of `find_objects`, and its height and width.

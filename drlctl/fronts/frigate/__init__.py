@@ -1,0 +1,1 @@
+"""A detector for Frigate: a server for its ZeroMQ plugin, which passes frames to a device."""

@@ -1,0 +1,120 @@
+"""The replies to Frigate's requests, from a device or from the model file that Frigate has sent."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path, PurePosixPath
+
+import msgspec
+import numpy as np
+
+from drlctl.fronts.frigate.protocol import READY, Header, status, to_picture, to_rows
+from drlctl.fronts.frigate.received import ReceivedModels
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.sockets import is_local
+from drlctl.system.client import Client
+
+ASK_AGAIN_S = 5.0
+"""Time after which the device is asked again for a model that it did not have."""
+
+
+class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of the server.  Raises InvalidConfig for an address that other hosts can reach, unless `insecure` allows it."""
+
+    listen: str
+    model: str = ""
+    """The device's model for all frames; empty: the one with the name of Frigate's file."""
+    timeout_s: float = 0.2
+    """Frigate's `request_timeout_ms`."""
+    tenant: str = ""
+    max_similarity: float = 1.0
+    received: Path | None = None
+    """Folder for the model files that Frigate sends; None: it may send none."""
+    insecure: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.insecure and not is_local(self.listen):
+            raise InvalidConfig(
+                f"other hosts can reach {self.listen}, and Frigate's protocol has no keys; listen on ipc://PATH or on 127.0.0.1,"
+                " or let anybody send frames with --insecure"
+            )
+
+
+class Detector:
+    """The replies to Frigate's requests.  Any thread may call its methods, which raise DrlctlError."""
+
+    def __init__(self, config: FrigateConfig, client: Client) -> None:
+        self._config = config
+        self._client = client
+        self._received = ReceivedModels(config.received) if config.received is not None else None
+        self._missing: tuple[str, float, str] = ("", -math.inf, "")
+        """The last model that the device did not have, until when that is believed, and its message."""
+
+    def handshake(self, file_name: str) -> bytes:
+        """Tell whether the model is there.  If not, Frigate sends its file, or reports that it cannot be loaded."""
+        try:
+            self._describe(self._model_for(file_name))
+        except PeerLost as exc:
+            log_state("Frigate has connected, but the device is not reached", {"reason": str(exc)}, "warning")
+            return self.without_device(file_name)
+        except InvalidInput as exc:
+            if self._received is None:
+                fix = "add Frigate's file with `drlctl models add` and give it to the device, or name one of its models with --model"
+                log_state("Frigate's model is refused", {"reason": str(exc), "fix": f"{fix}; then restart Frigate"}, "error")
+                return status(model_available=True, model_loaded=False)
+            return self.without_device(file_name)
+        return READY
+
+    def without_device(self, file_name: str) -> bytes:
+        """The reply to a handshake if the device may lack the model.  Frigate offers its file only now, so take it if allowed."""
+        wants_file = self._received is not None and not self._received.has(file_name)
+        return status(model_available=False, model_loaded=False) if wants_file else READY
+
+    def receive(self, file_name: str, content: Frame) -> bytes:
+        """Keep and load Frigate's file."""
+        if self._received is None:
+            raise InvalidInput("Frigate has sent a model, which needs --accept-models")
+        self._received.add(file_name, bytes(content), self._model_for(file_name))
+        return status(model_saved=True, model_loaded=True)
+
+    def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> bytes:
+        """The objects in a frame.  `file_name`: that of the connection's handshake."""
+        if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
+            raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
+        tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
+        try:
+            manifest = self._describe(self._model_for(file_name))
+        except UnknownModel:
+            if self._received is None or not self._received.has(file_name):
+                raise
+            return to_rows(*self._received.detect(tensor, header.model_type))
+        picture = to_picture(tensor, manifest)
+        answer = self._client.infer(
+            picture,
+            model=manifest.model,
+            deadline_s=max(1e-3, deadline_at_s - time.perf_counter()),
+            bgr=manifest.frame.spec.colours == "bgr",  # Frigate is configured for the model, and sends its order
+            tenant=self._config.tenant,
+            max_similarity=self._config.max_similarity,
+        )
+        return to_rows([(*one.corners, one.number, one.probability) for one in answer.objects], *picture.shape[:2])
+
+    def _model_for(self, file_name: str) -> str:
+        return self._config.model or PurePosixPath(file_name).stem or "(no name)"
+
+    def _describe(self, name: str) -> Manifest:
+        missing, until_s, message = self._missing
+        if name == missing and time.perf_counter() < until_s:
+            raise UnknownModel(message)
+        try:
+            manifest = self._client.describe(name)
+        except UnknownModel as exc:
+            self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
+            raise
+        if not manifest.reading.boxes or manifest.pictures is None:
+            raise InvalidInput(f"{manifest.model} is no detector; add it with --answer boxes")
+        return manifest

@@ -1,0 +1,139 @@
+"""The socket for Frigate's plugin, and the time limits of its requests.
+
+The plugin has one request under way.  It never asks again after a failed first handshake, and it treats a late reply as no objects.
+So every request gets a reply in time, also while the device is away.  The protocol cannot report errors, so they are logged.
+Frames do not name their model.  One from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import NamedTuple
+
+from drlctl.fronts.frigate.detector import Detector, FrigateConfig
+from drlctl.fronts.frigate.protocol import NO_OBJECTS, Header, read_message, status
+from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.sockets import Context, Poller, Waker
+from drlctl.system.client import Client
+
+DEADLINE_SHARE, LAST_SHARE = 0.8, 0.9
+"""Shares of Frigate's timeout.  The first is a frame's deadline.  At the second, Frigate gets no objects if the device is still silent."""
+HANDSHAKE_S = 1.0
+"""Longest wait for the device in a handshake."""
+FILE_S = 25.0
+"""Longest time to load a file of Frigate, which waits for 30 s."""
+LOG_EVERY_S = 10.0
+LONGEST_WAIT_S = 0.5
+"""Longest wait for a message.  A signal that another thread gets does not end the wait."""
+MAX_OPEN = 32
+"""Most requests under way.  Frigate has one for each of its detectors."""
+MAX_PEERS = 256
+"""Connections whose models are remembered."""
+
+
+class _OpenRequest(NamedTuple):
+    peer: bytes
+    due_at_s: float
+    otherwise: bytes
+    """The reply if the work fails, or is not done by then."""
+    work: Future[bytes]
+
+
+class FrigateServer:
+    """Serves Frigate's plugins.  Raises InvalidConfig for an address that cannot be used."""
+
+    def __init__(self, config: FrigateConfig, client: Client) -> None:
+        self._timeout_s = config.timeout_s
+        self._detector = Detector(config, client)
+        self._has_one_model = bool(config.model) and config.received is None
+        self._file_names: dict[bytes, str] = {}
+        """Connection -> the model file of its handshake, the oldest first."""
+        self._open: list[_OpenRequest] = []
+        self._is_stopping = False
+        self._log_at_s = 0.0
+        self._num_unlogged = 0
+        with ExitStack() as stack:
+            context = stack.enter_context(Context(insecure=config.insecure))
+            self._router = stack.enter_context(closing(context.router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
+            self._waker = stack.enter_context(closing(Waker()))
+            self._threads = ThreadPoolExecutor(MAX_OPEN, "frigate")
+            stack.callback(self._threads.shutdown, wait=False, cancel_futures=True)
+            self._resources = stack.pop_all()
+        self.address = self._router.address
+
+    def run(self) -> None:
+        """Answer requests until `stop` is called, and then close the socket."""
+        poller = Poller([self._router, self._waker])
+        with self._resources:
+            while not self._is_stopping:
+                now_s = time.perf_counter()
+                poller.wait(min([LONGEST_WAIT_S, *(request.due_at_s - now_s for request in self._open)]))
+                self._waker.clear()
+                self._reply_to_ended()
+                if (message := self._router.recv()) is not None:
+                    self._begin(*message)
+
+    def stop(self) -> None:
+        """End `run`.  Any thread may call it."""
+        self._is_stopping = True
+        self._waker.wake()
+
+    def _begin(self, peer: bytes, parts: list[Frame]) -> None:
+        now_s = time.perf_counter()
+        try:
+            header, content = read_message(parts)
+        except DrlctlError as exc:
+            self._fail(peer, NO_OBJECTS, str(exc))
+            return
+        if header.model_request:
+            self._file_names[peer] = header.model_name
+            if len(self._file_names) > MAX_PEERS:
+                del self._file_names[next(iter(self._file_names))]
+        elif peer not in self._file_names and not self._has_one_model:
+            return
+        work, limit_s, otherwise = self._work(self._file_names.get(peer, ""), header, content, now_s)
+        if len(self._open) >= MAX_OPEN:
+            self._fail(peer, otherwise, f"{MAX_OPEN} requests are under way")
+            return
+        self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work)))
+        self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
+
+    def _work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
+        """The function that makes the reply, its time limit, and the reply without it."""
+        if header.model_request:
+            return partial(self._detector.handshake, file_name), HANDSHAKE_S, self._detector.without_device(file_name)
+        if header.model_data:
+            return partial(self._detector.receive, file_name, content), FILE_S, status(model_saved=False, model_loaded=False)
+        deadline_at_s = now_s + DEADLINE_SHARE * self._timeout_s
+        return partial(self._detector.detect, file_name, header, content, deadline_at_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
+
+    def _reply_to_ended(self) -> None:
+        now_s = time.perf_counter()
+        requests = self._open
+        self._open = []
+        for request in requests:
+            if request.work.done() and request.work.exception() is None:
+                self._router.send(request.peer, [b"", request.work.result()])
+            elif request.work.done():
+                self._fail(request.peer, request.otherwise, str(request.work.exception()))
+            elif now_s >= request.due_at_s:
+                request.work.cancel()
+                self._fail(request.peer, request.otherwise, "the device has not answered in time")
+            else:
+                self._open.append(request)
+
+    def _fail(self, peer: bytes, reply: bytes, reason: str) -> None:
+        """Send the reply, and log the first failure and then at most one in LOG_EVERY_S."""
+        self._router.send(peer, [b"", reply])
+        self._num_unlogged += 1
+        if time.perf_counter() >= self._log_at_s:
+            log_state("requests of Frigate have failed", {"number": self._num_unlogged, "reason": reason}, "error")
+            self._log_at_s = time.perf_counter() + LOG_EVERY_S
+            self._num_unlogged = 0
