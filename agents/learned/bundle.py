@@ -138,6 +138,10 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         arrays = {name: np.zeros_like(array) if name.endswith(_OUTPUT) else array for name, array in self.arrays.items()}
         return Bundle(manifest=self.manifest, arrays=arrays)
 
+    def fitted(self, cost_model: CostModel) -> Bundle:
+        """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
+        return Bundle(manifest=msgspec.structs.replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
+
     def network(self) -> ScoringNetwork:
         """A new network with these weights.  Each thread needs its own."""
         return ScoringNetwork(self.manifest.network, self.arrays)

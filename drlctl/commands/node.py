@@ -71,13 +71,13 @@ def command(
     bundle: Annotated[
         Path | None,
         typer.Option(
-            help="Device only: trained policy that decides until a controller gives another [default: none].",
+            help="Device only: trained policy that decides until a controller gives another [default: the generalist].",
             autocompletion=complete_bundle,
         ),
     ] = None,
     cost_model: Annotated[
         Path | None,
-        typer.Option(help="Device only: bundle or cost model (JSON) for the queue price, the fallback [default: stay on the device]."),
+        typer.Option(help="Device only: bundle or cost model (JSON) for the queue price, the fallback [default: that of the policy]."),
     ] = None,
     emulate: Annotated[
         bool,
@@ -179,11 +179,11 @@ def command(
 
         make_front = HttpFront
     if not traces:
-        raise typer.Exit(serve(config, pages, None, make_front))
+        raise typer.Exit(serve(config, pages, None, make_front, chosen))
     from drlctl.serving.traces import Traces
 
     with closing(Traces(traces, config.name, max_traces)) as sender:
-        raise typer.Exit(serve(config, pages, sender.add, make_front))
+        raise typer.Exit(serve(config, pages, sender.add, make_front, chosen))
 
 
 def _named_paths(options: Iterable[str]) -> dict[str, str]:

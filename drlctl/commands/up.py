@@ -72,7 +72,7 @@ def command(
     """Run the device, edge and cloud of a scenario on this host.
 
     A policy decides where each request is computed: that of --bundle, --policy or --controller, or else the generalist, which comes with
-    drlctl.  If the model has no profile, the device computes everything.
+    drlctl.  It uses the model's profile, or else the speeds that the nodes measure.
 
     Send requests with `drlctl infer`, or to the --http address, where a browser also shows a live page.  The nodes run until Ctrl-C or
     SIGTERM, and one that crashes is restarted.  If stdout is no terminal, it gets one JSON line with the addresses when they are ready.
@@ -88,6 +88,7 @@ def command(
     from drlctl.system.monitor import SystemHealth
     from drlctl.system.profiles import find_pair
     from drlctl.system.state import check_unpublished, state_path
+    from drlctl.workflows.generalist import generalist_folder
     from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
@@ -107,8 +108,10 @@ def command(
         cost_model = bundle
         if pair is not None and (profile is not None or bundle is None):
             cost_model = stack.enter_context(cost_model_file(build_cost_model(pair.profile, chosen)))
+        elif pair is None and bundle is None:
+            cost_model = stack.enter_context(generalist_folder(chosen))
         tau = _tau_rule(trained, chosen) if trained is not None else None
-        note(f"decisions by {policy or _decider(bundle, controller, pair is not None)}; logs in {logs}")
+        note(f"decisions by {policy or _decider(bundle, controller)}; logs in {logs}")
         served = bundle or (cost_model if policy or not controller else None)
         daemon = None
         if served is not None:
@@ -119,7 +122,7 @@ def command(
                 str(max_drift),
                 *(["--learning", str(learning)] if learning is not None else []),
             ]
-            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle else "generalist"), options))
+            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle or pair is None else "generalist"), options))
             controller = str(daemon.ready["address"])
         health = SystemHealth()
         front = stack.enter_context(contextlib.closing(HttpFront(pages, health, str(daemon.ready["http"]) if daemon is not None else "")))
@@ -200,14 +203,10 @@ def _check(pair: Pair | None, policy: str, bundle: Path | None, learning: Path |
         raise InvalidInput(f"{policy} needs the times of the decisions, but the model has no profile: `drlctl profile` measures one")
 
 
-def _decider(bundle: Path | None, controller: str, has_profile: bool) -> str:
+def _decider(bundle: Path | None, controller: str) -> str:
     """The policy that decides requests, and why."""
     if bundle is not None:
         return f"the policy {bundle}"
     if controller:
         return f"the controller at {controller}"
-    if has_profile:
-        return "the generalist, which comes with drlctl; train a policy for this scenario with `drlctl train` and pass it with --bundle"
-    return (
-        "the device, which computes everything itself, because no profile fits; `drlctl profile` with the same scenario and model makes one"
-    )
+    return "the generalist, which comes with drlctl; train a policy for this scenario with `drlctl train` and pass it with --bundle"

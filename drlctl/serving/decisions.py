@@ -27,6 +27,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decided, Observation, PolicyRef, Reason, Refused
 from drlctl.runtime.messages.common import LARGEST
+from drlctl.serving.drift import DriftWatch
 
 REFITTED = (
     "peer_timeout_s",
@@ -41,6 +42,8 @@ REFITTED = (
     "queue_factors",
 )
 """The fields of a cost model that a learner may change.  The first two differ only from those of older bundles."""
+MAX_FITTED = 32
+"""Policies with the speeds of different devices that are kept."""
 
 
 class Reply(NamedTuple):
@@ -129,14 +132,29 @@ class GuardedPolicy:
         self.loaded = loaded
         self.model = loaded.cost_model.model
         self._others = {cost_model.model: QueuePrice(cost_model) for cost_model in others}
+        self._fitted: dict[int, LoadedPolicy] = {}
+        """By the id of the cost model, which the value keeps alive."""
 
-    def answer(self, observation: Observation, corrected: Policy | None = None) -> Reply:
-        """Decide one request; by the rule `corrected` if the device has drifted.  Raises nothing for any observation."""
+    def answer(self, observation: Observation, watch: DriftWatch | None = None, *, may_correct: bool = True) -> Reply:
+        """Decide one request.  Raises nothing for any observation.
+
+        `watch`: that of the device, with its speeds.  With `may_correct`, its rule decides during drift.
+        """
         with np.errstate(all="ignore"):  # values that are not finite are handled below
-            return self._answer(observation, corrected)
+            loaded = self._on(watch.cost_model) if watch is not None else self.loaded
+            return self._answer(loaded, observation, watch if may_correct and watch is not None and watch.beyond else None)
 
-    def _answer(self, observation: Observation, corrected: Policy | None) -> Reply:
-        loaded = self.loaded
+    def _on(self, cost_model: CostModel) -> LoadedPolicy:
+        """The policy with a device's cost model."""
+        if cost_model.speeds is None or self.loaded.bundle is None:
+            return self.loaded
+        if id(cost_model) not in self._fitted:
+            if len(self._fitted) >= MAX_FITTED:
+                del self._fitted[next(iter(self._fitted))]
+            self._fitted[id(cost_model)] = prepare(self.loaded.bundle.fitted(cost_model))
+        return self._fitted[id(cost_model)]
+
+    def _answer(self, loaded: LoadedPolicy, observation: Observation, corrected: Policy | None) -> Reply:
         if observation.model != self.model:
             return self._foreign(observation)
         if not loaded.cost_model.fits_version(observation.version):

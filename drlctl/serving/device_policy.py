@@ -16,16 +16,19 @@ import msgspec
 
 from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, read_bundle
 from drlctl.agents.learned.signature import check_signature
+from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidBundle
 from drlctl.runtime.files import read_json, replace_directory
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Decided, Observation, PolicyRef
+from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.policy import DevicePolicy, OwnDecision
 from drlctl.serving.decisions import GuardedPolicy, prepare
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import DeviceFallback
+from drlctl.serving.generalist import generalist_for
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +54,7 @@ class BundleOnDevice:
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request."""
         started_s = time.perf_counter()
-        message, reason = self._guarded.answer(observation, self.fallback if self.fallback.beyond else None)
+        message, reason = self._guarded.answer(observation, self.fallback)
         return OwnDecision(message.decision if isinstance(message, Decided) else None, reason, time.perf_counter() - started_s)
 
 
@@ -71,6 +74,8 @@ class DeviceBundles:
     bundle: Path | None = None
     keys: Path | None = None
     """Folder of the keyring; None if signatures do not matter."""
+    scenario: Scenario | None = None
+    """If given, a device without a bundle of its own makes the generalist for its first model, with this objective."""
 
     def load(self, ref: PolicyRef, files: Sequence[bytes], models: Sequence[Manifest]) -> BundleOnDevice:
         """The policy in the files that the controller has sent.  Raises InvalidBundle or InvalidProfile."""
@@ -94,7 +99,11 @@ class DeviceBundles:
     def first(self, models: Sequence[Manifest]) -> BundleOnDevice | None:
         """The last policy of this controller, or else the device's own bundle.  Raises InvalidBundle or InvalidProfile for the latter."""
         own = BundleOnDevice(self._verified(read_bundle(self.bundle), self.bundle, models)) if self.bundle is not None else None
-        return self._kept(models) or own
+        return self._kept(models) or own or self._generalist(models)
+
+    def _generalist(self, models: Sequence[Manifest]) -> BundleOnDevice | None:
+        """From the manifest alone, because a slow device would need minutes to test codecs on the model's examples."""
+        return BundleOnDevice(generalist_for(manifest_profile(models[0]), self.scenario)) if self.scenario is not None and models else None
 
     def _kept(self, models: Sequence[Manifest]) -> BundleOnDevice | None:
         if self.folder is None or not (self.folder / SOURCE_NAME).exists():

@@ -8,6 +8,9 @@
 By default that range is wide (envs/simulation/variation.py), so a link that changes is no drift.
 Each is the median of the last seconds.  While one is beyond the limit, the queue price decides with the measured speeds of the tiers.
 It reads the links from each observation anyway.
+
+A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  Then a tier drifts only if it is not as
+fast as it says.  If the policy was trained for no particular links either, as the generalist, a latency is never beyond the limit.
 """
 
 from __future__ import annotations
@@ -15,14 +18,17 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Sequence
 
 import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times, plain_state
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.ranges import LinkRange
+from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, Observation, Part, Tier
+from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, NodeTelemetry, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
@@ -82,7 +88,9 @@ class DriftWatch:
 
     def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT) -> None:
         self._comparison = comparison
-        self._model = comparison.cost_model
+        self._model = self._given = comparison.cost_model
+        self._nodes: Sequence[NodeTelemetry] = ()
+        self._speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
         self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
@@ -100,8 +108,32 @@ class DriftWatch:
         self.beyond: frozenset[Part] = frozenset()
         """The parts that are beyond the limit."""
 
+    @property
+    def cost_model(self) -> CostModel:
+        """The cost model with the reported speeds, if it follows them.  A tier that is away keeps its last speed."""
+        return self._model
+
+    def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
+        """Take in the speeds of these nodes.  A change takes milliseconds, and the times of that tier are forgotten."""
+        if self._given.speeds is None or nodes == self._nodes:
+            return
+        self._nodes = nodes
+        reported = reported_speeds(nodes, self._given.model_version)
+        changed = [tier for tier, speed in reported.items() if speed != self._speeds.get(tier)]
+        if not changed:
+            return
+        self._speeds |= reported
+        self._model = at_speeds(self._given, self._speeds)
+        self._comparison = RequestComparer(self._model)
+        for tier in changed:
+            self._samples[tier] = _Samples()
+            self._factors[tier] = 1.0
+        self._samples["latency"] = _Samples()
+        self.rule = QueuePrice(self._model.slowed(self._factors))
+
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Take in a report."""
+        self.follow(report.nodes)
         origins = report.origins_by_id
         self._now_s = at_s
         is_link_slow = self._is_link_slow(report, at_s)
@@ -141,6 +173,8 @@ class DriftWatch:
         share = RETURN_SHARE if part in self.beyond else 1.0
         is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(self._limit)
         matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
+        if part == "latency" and self._model.speeds is not None and not self._model.link_ranges:
+            matters = False  # the rule would decide with the same predictions
         return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_large and matters)
 
     def _correct(self) -> None:

@@ -31,7 +31,8 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
     replace = msgspec.structs.replace
     chosen = within_profile(scenario or load_scenario(SCENARIO), profile)
     every = replace(build_cost_model(profile, chosen), link_ranges=(), shortest_gap_s=0.0)
-    cost_model = catalogue_for_any_machines(every)
+    useful = [decision for decision, error in zip(every.decisions, every.expected_error, strict=True) if error < 1]
+    cost_model = catalogue_for_any_machines(every.restrict(useful) if useful else every)
     shape, arrays = generalist_start(cost_model)
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     manifest = BundleManifest(

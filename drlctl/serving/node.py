@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
+from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.identity import split_address
@@ -49,13 +50,15 @@ def serve(
     pages: PagesConfig | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
     make_front: Callable[[PagesConfig, Health], Front] | None = None,
+    scenario: Scenario | None = None,
 ) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a bundle or a cost model, otherwise device-only.
 
     `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.  `make_front`: serves the pages, and requests too.
+    With `scenario`, the generalist decides on a device that has an edge, and neither a bundle nor a cost model.
     """
     fallback = _fallback(config)
-    policies = _bundles(config) if config.tier == "device" else None
+    policies = _bundles(config, scenario) if config.tier == "device" else None
     if pages is None and not is_supervised():
         return run_node(config, fallback, on_outcome=on_outcome, policies=policies)
     from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
@@ -74,12 +77,13 @@ def serve(
         return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready)
 
 
-def _bundles(config: NodeConfig) -> DeviceBundles:
+def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> DeviceBundles:
     """A device that has keys towards its controller checks signatures, even if it listens without keys."""
     folder, bundle, keys = (Path(path) if path else None for path in (config.policy_dir, config.bundle, config.keys))
     if keys is None and split_address(config.controller)[1]:
         keys = keys_dir()
-    return DeviceBundles(config.controller, folder, bundle, keys)
+    needs_generalist = (config.above or config.discover) and not config.cost_model
+    return DeviceBundles(config.controller, folder, bundle, keys, scenario if needs_generalist else None)
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

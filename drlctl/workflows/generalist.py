@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import tempfile
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
-from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.learned.bundle import Bundle, save_bundle
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.serving.generalist import generalist_for
 
@@ -22,3 +26,11 @@ def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bund
     """
     created_at = datetime.now(UTC).isoformat(timespec="seconds")
     return generalist_for(reference_profile(model_dir, PICTURE_CODECS), scenario, created_at)
+
+
+@contextlib.contextmanager
+def generalist_folder(scenario: Scenario) -> Iterator[Path]:
+    """A temporary folder with the generalist's bundle for a scenario.  Raises what `ensure_model` raises."""
+    with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
+        save_bundle(generalist_bundle(ensure_model(scenario.model), scenario), Path(folder) / "bundle")
+        yield Path(folder) / "bundle"

@@ -32,8 +32,8 @@ class TierSpeed(NamedTuple):
 
 
 def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
-    """The speeds of those nodes that have measured this version of a model."""
-    return {node.tier: TierSpeed(node.speeds[version], node.cores) for node in nodes if version in node.speeds}
+    """The speeds of the nodes for this version of a model.  Until a node has measured it, its speed for another one stands in."""
+    return {node.tier: TierSpeed(node.speeds.get(version) or next(iter(node.speeds.values())), node.cores) for node in nodes if node.speeds}
 
 
 def at_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:

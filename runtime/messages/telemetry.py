@@ -17,15 +17,20 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     """The speed of a node for one version of a model, for a request that is alone there.  The default is the reference."""
 
     slowdowns: tuple[tuple[Name, Slowdown], ...] = ()
-    """(variant, slowdown of its stages) for each variant that was measured."""
+    """(variant, slowdown of its stages) for each variant that was measured, the full model first."""
     decoding: Slowdown = 1.0
     """Slowdown of decoding picture files, which a GPU does not help with."""
     speedup: Annotated[float, msgspec.Meta(ge=1.0, le=MAX_SLOWDOWN)] = 1.0
     """Gain from several threads.  Stages take this many times as long beside other requests."""
 
+    @property
+    def slowdown(self) -> float:
+        """The slowdown of the full model."""
+        return self.slowdowns[0][1] if self.slowdowns else 1.0
+
     def of(self, variant: str) -> float:
-        """The slowdown of a variant.  One that was not measured counts as the first that was."""
-        return dict(self.slowdowns).get(variant, self.slowdowns[0][1] if self.slowdowns else 1.0)
+        """The slowdown of a variant.  One that was not measured counts as the full model."""
+        return dict(self.slowdowns).get(variant, self.slowdown)
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,7 +66,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     cores: AtLeastOne = 1
     """Requests that it computes at the same time."""
     speeds: dict[Version, Speed] = {}
-    """Version of a model -> the node's speed, once it is measured (runtime/protocol/queue/speeds.py)."""
+    """Version of a model -> the node's speed, once it is measured (runtime/node/workers/speed_meter.py)."""
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):

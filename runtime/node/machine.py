@@ -10,6 +10,8 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.energy.model import ComputePower, RadioPower
@@ -67,6 +69,7 @@ class NodeMachine:
         self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown)
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
+        self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores)
         self._providers: dict[str, tuple[str, ...]] = {}
         self._episodes = EpisodeStarts(peers, downstream)
         self._notes = StateNotes()
@@ -208,6 +211,9 @@ class NodeMachine:
     def _on_tick(self, tick: events.Tick) -> list[Effect]:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
         self._providers = self._providers if tick.providers is None else tick.providers
+        if tick.speeds is not None and tick.speeds != self._own_speeds.speeds:
+            self._own_speeds = replace(self._own_speeds, speeds=tick.speeds)
+            self.scheduler.assume(tick.speeds.values())
         out: list[Effect] = [*self.distribution.tick(tick.at_s), *self.training.tick(tick.at_s)]
         for peer in self.peers.active:
             out += peer.connection.tick(tick.at_s)
@@ -235,8 +241,14 @@ class NodeMachine:
             pace=self.scheduler.pace.least(at_s),
             versions=self.models.versions,
             cores=self.identity.cores,
+            speeds=self._own_speeds.speeds,
         )
         return (own, *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
+
+    @property
+    def speeds(self) -> tuple[messages.NodeTelemetry, ...]:
+        """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
+        return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
 
     def pong(self, sequence: int, at_s: float, others_load: float = 0.0) -> messages.Pong:
         """The answer to the ping with this number."""

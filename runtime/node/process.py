@@ -36,6 +36,7 @@ from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.provision import Provision, provide
 from drlctl.runtime.node.sockets import NodeSockets
@@ -44,6 +45,7 @@ from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.model_loader import ModelLoader
 from drlctl.runtime.node.workers.policy_loader import PolicyLoader
 from drlctl.runtime.node.workers.service_copier import ServiceCopier
+from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
 from drlctl.runtime.protocol.identity import HostedModels
@@ -149,7 +151,11 @@ class NodeLoop:
             self.machine = build_machine(config, _equipment(config, provision, fallback, policies))
             self._permissions = Permissions(config.tier, {file.sha256 for file in provision.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
-            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, self.machine.node.identity.cores)))
+            identity = self.machine.node.identity
+            emulated = identity.slowdown if identity.slowdown > 1 else None
+            self._meter = stack.enter_context(closing(SpeedMeter(self._engines, wake, emulated=emulated, may_measure=provision.in_memory)))
+            self._meter.measure_all()
+            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._model_loader = stack.enter_context(closing(ModelLoader(self._engines, provision.store, wake)))
             self._policy_loader = stack.enter_context(closing(PolicyLoader(policies, provision.models, wake)))
@@ -277,7 +283,8 @@ class NodeLoop:
         self._next_memory_s = at_s + 1.0
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
-        self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers()))
+        speeds = self._meter.speeds(at_s, may_repeat=not (isinstance(self.machine, DeviceMachine) and self.machine.is_idle))
+        self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers(), speeds=speeds))
         self._publish(at_s)
 
     def _publish(self, at_s: float) -> None:

@@ -1,7 +1,7 @@
 """The reference profile: a model on three tiers that are as fast as the host that built it.  It needs no running node.
 
 Times, sizes and accuracies are those of the manifest.  The model's examples add the sizes of picture files, and codecs for pictures.
-Nodes report their speeds relative to these times (runtime/protocol/queue/speeds.py).
+Nodes report their speeds relative to these times (runtime/inference/speed.py).
 """
 
 from __future__ import annotations

@@ -57,6 +57,12 @@ class Pace:
         self._is_fixed = is_fixed
         self._value = self._latest = 1.0
         self._measured_at_s = -math.inf
+        self.usual = 1.0
+        """The pace without a recent computation."""
+
+    def assume(self, pace: float) -> None:
+        """The node has measured this pace over a longer time."""
+        self.usual = self._value = pace
 
     def add(self, took_s: float, expected_s: float, at_s: float) -> None:
         """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then."""
@@ -71,8 +77,8 @@ class Pace:
         return self._value
 
     def expected(self, at_s: float) -> float:
-        """The pace; 1 without a recent measurement."""
-        return self._value if at_s - self._measured_at_s <= CURRENT_S else 1.0
+        """The pace; the usual one without a recent measurement."""
+        return self._value if at_s - self._measured_at_s <= CURRENT_S else self.usual
 
     def least(self, at_s: float) -> float:
         """The least pace to expect, for which a request may be refused; 0 if it is unknown."""

@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Message, NotHereReason, PolicyRef
+from drlctl.runtime.messages import Message, NotHereReason, PolicyRef, Speed
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -242,6 +242,8 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """Peak resident set size; 0: not read again."""
     providers: dict[str, tuple[str, ...]] | None = None
     """As in StatusReport; None: not read again."""
+    speeds: dict[str, Speed] | None = None
+    """As in NodeTelemetry; None: not read again."""
 
 
 Event = (

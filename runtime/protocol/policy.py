@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, DeviceReport, Drift, Observation, PolicyRef, Reason
+from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, PolicyRef, Reason
 
 
 class Fallback(Protocol):
@@ -17,6 +17,9 @@ class Fallback(Protocol):
 
     def check_version(self, manifest: Manifest) -> None:
         """Raise InvalidInput if the rule was made for another version of the model."""
+
+    def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
+        """Predict with the speeds of these nodes, if the rule's cost model is made for that. It is quick if they have not changed."""
 
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Compare the rule's predictions with a report."""

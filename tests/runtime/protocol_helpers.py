@@ -89,6 +89,9 @@ class FixedFallback:
     def check_version(self, manifest: Manifest) -> None:
         return None
 
+    def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
+        return None
+
     def read(self, report: DeviceReport, at_s: float) -> None:
         return None
 

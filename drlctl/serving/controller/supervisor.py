@@ -184,8 +184,7 @@ class Supervisor:
 
     def answer(self, sender: Sender, observation: Observation) -> Reply:
         """Decide one request of a device."""
-        watch = self._present.watches.get(sender.device_id)
-        return self._present.policy.answer(observation, watch if watch is not None and watch.beyond else None)
+        return self._present.policy.answer(observation, self._present.watches.get(sender.device_id))
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
@@ -317,7 +316,7 @@ class Supervisor:
         rule = self._present.watches[device_id].rule
         if given not in rule.cost_model:  # the device has another policy
             return
-        own = candidate.deployed.policy.answer(observation)
+        own = candidate.deployed.policy.answer(observation, candidate.deployed.watches[device_id], may_correct=False)
         costs = rule.predictor.run(plain_state(observation)).cost[:, 0].tolist()
         own_cost = None
         if isinstance(own.message, Decided) and own.reason != "non_finite":

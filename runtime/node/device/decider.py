@@ -132,6 +132,7 @@ class Decider:
         return [question]
 
     def _by_policy(self, request: DeviceRequest, observation: Observation, assigned: Assigned) -> Chosen:
+        assigned.policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = assigned.policy.decide(observation)
         request.origin = DecisionOrigin(observation=observation, reason=reason, digest=assigned.policy.ref.digest, turn=assigned.turn)
         if reason != "policy":

@@ -356,6 +356,11 @@ class DeviceMachine:
             for peer in self.node.peers.active:
                 peer.connection.heartbeat.is_resting = True
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has not been used for a while, and saves energy."""
+        return self._is_idle
+
     def _wake(self, at_s: float) -> None:
         self._used_at_s = at_s
         if not self._is_idle:

@@ -118,8 +118,8 @@ class Observer:
     def _spare_s(self, task: Task, at_s: float) -> float:
         """The time that would be left if the device computed the whole network now."""
         scheduler = self._node.scheduler
-        alone_s = scheduler.expected_s(device_only(self._node.models.find(task.model))) + scheduler.expected_wait_s(task.tenant, at_s)
-        return task.expires_at_s - at_s - alone_s
+        alone_s = scheduler.pace.usual * scheduler.expected_s(device_only(self._node.models.find(task.model)))
+        return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
 
     # ------------------------------------------------------------ after the decision
 

@@ -13,7 +13,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 
@@ -23,7 +22,9 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import client_of
+from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
@@ -46,22 +47,18 @@ Job = Run | RunBatch | RunMeasure
 Done = Computed | ComputedBatch | MeasuredRun
 
 
-class _Decoding(NamedTuple):
-    """Duration of the decoding of a picture file."""
-
-    took_s: float
-    reference_s: float
-    """As measured on the host that built the model. Emulated tiers multiply it."""
-
-
-NOT_DECODED = _Decoding(0.0, 0.0)
+NOT_DECODED = Timing(0.0, 0.0)
 
 
 class ComputeWorker:
     """Computes segments in `num_workers` threads, which share the engines. On emulated tiers they wait until the tier would be done."""
 
-    def __init__(self, engines: Mapping[str, Engine], wake: Callable[[], None], num_workers: int = 1) -> None:
+    def __init__(
+        self, engines: Mapping[str, Engine], wake: Callable[[], None], num_workers: int = 1, meter: SpeedMeter | None = None
+    ) -> None:
+        """`meter` gets the durations of requests that run without a batch."""
         self._engines = engines
+        self._meter = meter
         if any(engine.manifest.pictures for engine in engines.values()):
             load_formats()
         self.done: deque[Done] = deque()
@@ -144,7 +141,11 @@ class ComputeWorker:
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
+        read_at_s = time.perf_counter()
         outputs, exit, reference_s = self._run(first, inputs, fixed_fraction)
+        if self._meter is not None and len(rows) == 1:
+            stages = Timing(time.perf_counter() - read_at_s, reference_s)
+            self._meter.add(self._engines[first.model], first.variant, stages, decodings[0], is_alone=first.is_alone)
         payloads = [pack(tensors, IDENTITY if exit is not None else row.codec) for row, tensors in zip(rows, outputs, strict=True)]
         codecs_s = list(map(_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
@@ -186,7 +187,7 @@ class ComputeWorker:
         choice.add(is_threaded, time.perf_counter() - started_at_s)
         return result
 
-    def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], _Decoding]:
+    def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
         """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
         if job.start or len(tensors) != 1 or tensors[0].ndim != 1:
             return tensors, NOT_DECODED
@@ -196,7 +197,7 @@ class ComputeWorker:
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
         picture = manifest.decode(file)
-        return [picture], _Decoding(time.perf_counter() - started_at_s, manifest.pictures.reference_s(file.size))
+        return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.reference_s(file.size))
 
     def _least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)

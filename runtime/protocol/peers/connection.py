@@ -298,6 +298,11 @@ class Connection:
         return None
 
     @property
+    def last_telemetry(self) -> tuple[NodeTelemetry, ...]:
+        """As it came with the last Pong."""
+        return self._nodes
+
+    @property
     def delays_s(self) -> tuple[float, ...]:
         """Estimated one-way delays of the link to the node and of the reported links above it."""
         return (self.estimate.delay_s, *(link.delay_s for link in self._links))

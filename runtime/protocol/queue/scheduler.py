@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import statistics
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import TIERS, Decision, TenantBacklog
+from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModels, Identity
@@ -124,6 +125,11 @@ class Scheduler:
             started_at_s, expected_s = self._queue.running[worker]
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished(worker)
+
+    def assume(self, speeds: Collection[Speed]) -> None:
+        """The node has these speeds for its models. Their mean is the pace while it has not computed lately."""
+        if speeds and not self._identity.has_fixed_times:
+            self.pace.assume(statistics.geometric_mean(speed.slowdown for speed in speeds))
 
     @property
     def running_segments(self) -> set[Segment]:

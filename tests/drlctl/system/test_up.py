@@ -114,7 +114,7 @@ def test_a_picture_through_a_running_system(
         done = run_cli("infer", str(picture[0]), "--state", str(state), "--no-ink", "--json")
         answer = json.loads(done.stdout)
         assert (done.returncode, answer["answer"]) == (0, picture[1])
-        assert answer["outcome"]["decided_by"] == "fallback"
+        assert answer["outcome"]["decided_by"] in ("policy", "controller"), "the controller answers until the device has its bundle"
         assert answer["emulated"] is False
         decided = run_cli("infer", str(picture[0]), "--address", running.ready["addresses"]["device"], "--decision", "int8 x1 d2-e5")
         assert decided.returncode == 0
@@ -126,9 +126,7 @@ def test_a_picture_through_a_running_system(
         assert again.returncode == 78
         assert str(running.process.pid) in again.stderr
         running.process.send_signal(signal.SIGTERM)
-        assert (
-            "decisions by the device, which computes everything itself" in running.process.communicate(timeout=ANSWER_LIMIT_S)[1].decode()
-        )
+        assert "decisions by the generalist" in running.process.communicate(timeout=ANSWER_LIMIT_S)[1].decode()
         assert running.process.returncode == 0
     assert not state.exists()
     assert all(gone(node) for node in running.nodes)

@@ -45,8 +45,7 @@ def test_without_accuracies_only_the_full_model_answers(digits_model: Path) -> N
     manifest = load_manifest(digits_model)
     unknown = replace(manifest, variants={name: replace(info, accuracy={}) for name, info in manifest.variants.items()})
     model = generalist_for(manifest_profile(unknown)).manifest.cost_model
-    right = {(each.variant, each.exit) for each, error in zip(model.decisions, model.expected_error, strict=True) if error < 1}
-    assert right == {("fp32", len(manifest.exit_ends) - 1)}
+    assert {(each.variant, each.exit) for each in model.decisions} == {("fp32", len(manifest.exit_ends) - 1)}
 
 
 def test_a_fitted_cost_model_has_the_times_of_a_profile_at_these_speeds(digits_model: Path) -> None:

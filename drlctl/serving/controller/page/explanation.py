@@ -68,7 +68,8 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
 def _learned_scores(observation: Observation, basis: DecisionBasis, raw: RawState) -> FloatArray | None:
     """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
     if basis.loaded.bundle is not None:
-        return BundlePolicy(basis.loaded.bundle).scores(observation)
+        bundle = basis.loaded.bundle
+        return BundlePolicy(bundle if basis.cost_model.speeds is None else bundle.fitted(basis.cost_model)).scores(observation)
     policy = getattr(basis.loaded.policy, "inner", None)
     if not isinstance(policy, Generalist):
         return None

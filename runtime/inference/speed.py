@@ -1,0 +1,141 @@
+"""The speed of this host for one model: measured on random inputs, and then corrected by the times of requests.
+
+A measurement gives the slowdown of each variant.  Requests multiply all of them by one factor, because what slows a running host, such
+as heat or another program, slows every variant.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import threading
+import time
+from collections import deque
+from typing import NamedTuple
+
+import numpy as np
+
+from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.providers import CPU
+from drlctl.runtime.messages import Speed
+from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
+
+MEASURING_S, MOST_RUNS = 0.2, 10
+"""A variant runs until one of the two is reached.  A quota of processor time shows only in runs longer than its period, usually 0.1 s."""
+LONG_RUN_S = 1.0
+"""A first run that takes longer is the measurement.  Else it only warms up."""
+WINDOW_S, FEWEST_RUNS, MOST_KEPT = 4.0, 5, 64
+"""The requests of this time count, but at least and at most so many."""
+SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
+"""A speed that differs by this factor is reported after this time, because each change costs devices some milliseconds."""
+LARGE_CHANGE = 1.5
+"""One that differs by this factor is reported at once."""
+
+
+class Timing(NamedTuple):
+    """The duration of some work, and that on the host that built the model."""
+
+    took_s: float
+    reference_s: float
+
+
+def measure_speed(engine: Engine, stopping: threading.Event) -> Speed:
+    """Run each variant in full, with one thread and with all.  Ends early once `stopping` is set.  Raises like `Engine.run`."""
+    manifest = engine.manifest
+    single, alone = dict[str, float](), dict[str, float]()
+    for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant):
+        single[variant] = alone[variant] = _slowdown(engine, variant, stopping)
+        if (threaded := engine.threaded(variant)) is not None:
+            alone[variant] = min(single[variant], _slowdown(threaded, variant, stopping))
+    full = manifest.full_variant
+    is_on_cpu = engine.providers().get(full) == (CPU,)
+    return Speed(tuple(alone.items()), decoding=single[full] if is_on_cpu else 1.0, speedup=min(single[full] / alone[full], MAX_SLOWDOWN))
+
+
+def _slowdown(engine: Engine, variant: str, stopping: threading.Event) -> float:
+    manifest = engine.manifest
+    whole = (variant, 0, manifest.num_stages, len(manifest.exit_ends) - 1)
+    inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
+
+    def run_s() -> float:
+        began_s = time.perf_counter()
+        engine.run(*whole, inputs)
+        return time.perf_counter() - began_s
+
+    first_s = run_s()
+    runs_s: list[float] = []
+    while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not stopping.is_set():
+        runs_s.append(run_s())
+    return _bounded(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
+
+
+def _bounded(slowdown: float) -> float:
+    return min(max(slowdown, 1 / MAX_SLOWDOWN), MAX_SLOWDOWN)
+
+
+class _Recent:
+    """The latest timings of one kind of work.  Any thread may add one."""
+
+    def __init__(self) -> None:
+        self._timings: deque[tuple[float, Timing]] = deque(maxlen=MOST_KEPT)
+
+    def add(self, timing: Timing, at_s: float) -> None:
+        if timing.reference_s > 0:
+            self._timings.append((at_s, timing))
+
+    def ratio(self, fewest: int) -> float | None:
+        """Their total over the total reference, without the slowest of several, because hosts stall; None with fewer than `fewest`."""
+        kept = self._timings.copy()
+        if len(kept) < fewest:
+            return None
+        num_recent = sum(at_s >= kept[-1][0] - WINDOW_S for at_s, _ in kept)
+        timings = sorted(
+            (timing for _, timing in list(kept)[-max(num_recent, FEWEST_RUNS) :]), key=lambda one: one.took_s / one.reference_s
+        )
+        took_s, reference_s = map(sum, zip(*(timings[:-1] or timings), strict=True))
+        return float(took_s / reference_s)
+
+
+class SpeedEstimate:
+    """The speed for one version of a model.  Any thread may call `add`, and one thread the other methods."""
+
+    def __init__(self) -> None:
+        self._measured: Speed | None = None
+        self._stages, self._decoding = _Recent(), _Recent()
+        self._reported: Speed | None = None
+        self._reported_at_s = -math.inf
+
+    def measured(self, speed: Speed) -> None:
+        """Start again from a measurement."""
+        self._measured = speed
+        self._stages, self._decoding = _Recent(), _Recent()
+
+    def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool) -> None:
+        """Add the work of one request.  Work that it did not have has the reference time 0.  `is_alone`: whether it had all threads."""
+        speed = self._measured or Speed()
+        self._stages.add(Timing(stages.took_s, stages.reference_s * speed.of(variant) * (1.0 if is_alone else speed.speedup)), at_s)
+        self._decoding.add(decoding, at_s)
+
+    def report(self, full_variant: str, at_s: float) -> Speed | None:
+        """The speed to tell other nodes, which changes only in notable steps; None while nothing is known."""
+        now = self._present(full_variant)
+        before = self._reported
+        least = SMALL_CHANGE if at_s - self._reported_at_s >= SMALL_CHANGE_S else LARGE_CHANGE
+        if now is not None and (before is None or _difference(before, now) >= least):
+            self._reported, self._reported_at_s = now, at_s
+        return self._reported
+
+    def _present(self, full_variant: str) -> Speed | None:
+        fewest = FEWEST_RUNS if self._measured is not None else 1
+        factor = self._stages.ratio(fewest)
+        if factor is None and self._measured is None:
+            return None
+        speed = self._measured or Speed(((full_variant, 1.0),))
+        slowdowns = tuple((variant, _bounded(slowdown * (factor or 1.0))) for variant, slowdown in speed.slowdowns)
+        return Speed(slowdowns, _bounded(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0)), speed.speedup)
+
+
+def _difference(one: Speed, other: Speed) -> float:
+    """The largest factor between two figures of the speeds, at least 1."""
+    pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), *((one.of(name), value) for name, value in other.slowdowns)]
+    return max(max(pair) / min(pair) for pair in pairs)

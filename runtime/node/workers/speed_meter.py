@@ -1,0 +1,129 @@
+"""The part of a node that knows its speed for each version of a model (runtime/inference/speed.py).
+
+A version is measured once when it appears.  From then on, requests tell the speed.  A node that has computed nothing for a while measures
+again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.speed import SpeedEstimate, Timing, measure_speed
+from drlctl.runtime.messages import Speed
+from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
+
+log = logging.getLogger(__name__)
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 15.0, 60.0
+"""The pause between two measurements doubles between these.  The first is short, because a host is often busy when a node starts."""
+PAUSE_FACTOR = 100
+"""The longest pause is also at least so many times the duration of a measurement."""
+
+
+@dataclass(slots=True)
+class _Version:
+    engine: Engine
+    estimate: SpeedEstimate = field(default_factory=SpeedEstimate)
+    measured_at_s: float = -math.inf
+    pause_s: float = 0.0
+    """0 until it has been measured."""
+
+
+class _Measurement(NamedTuple):
+    version: _Version
+    speed: Speed | None
+    """None if the model failed."""
+    began_at_s: float
+    ended_at_s: float
+
+
+class SpeedMeter:
+    """The speeds for the models in `engines`, which may change.  Compute threads call `add`, and the poll loop the other methods.
+
+    `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node that loads models on demand, so that only requests tell.
+    """
+
+    def __init__(
+        self, engines: Mapping[str, Engine], wake: Callable[[], None], *, emulated: float | None = None, may_measure: bool = True
+    ) -> None:
+        self._engines = engines
+        self._emulated = emulated and min(emulated, MAX_SLOWDOWN)
+        self._may_measure = may_measure and emulated is None
+        self._versions: dict[str, _Version] = {}
+        self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake)
+        self._is_measuring = False
+        self._computed_at_s = -math.inf
+
+    def close(self) -> None:
+        """Stop after the present run."""
+        self._thread.close()
+
+    def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool) -> None:
+        """As `SpeedEstimate.add`."""
+        at_s = time.perf_counter()
+        if stages.reference_s:
+            self._computed_at_s = at_s
+        if (version := self._versions.get(engine.manifest.version)) is not None:
+            version.estimate.add(variant, stages, decoding, at_s, is_alone=is_alone)
+
+    def measure_all(self) -> None:
+        """Measure on the caller's thread, before the node serves."""
+        self._find_versions()
+        for version in self._versions.values() if self._may_measure else ():
+            self._take(self._measure(version))
+
+    def speeds(self, at_s: float, *, may_repeat: bool) -> dict[str, Speed]:
+        """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`."""
+        self._find_versions()
+        while self._thread.done:
+            self._take(self._thread.done.popleft())
+        if self._may_measure and not self._is_measuring:
+            self._start_due(at_s, may_repeat=may_repeat)
+        speeds = {name: self._speed(version, at_s) for name, version in self._versions.items()}
+        return {name: speed for name, speed in speeds.items() if speed is not None}
+
+    def _speed(self, version: _Version, at_s: float) -> Speed | None:
+        full_variant = version.engine.manifest.full_variant
+        if self._emulated is not None:
+            return Speed(((full_variant, self._emulated),), decoding=self._emulated)
+        return version.estimate.report(full_variant, at_s)
+
+    def _find_versions(self) -> None:
+        engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
+        self._versions = {name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()}
+        for name, engine in engines.items():
+            self._versions[name].engine = engine  # a version may have been dropped and loaded again
+
+    def _start_due(self, at_s: float, *, may_repeat: bool) -> None:
+        for version in self._versions.values():
+            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= version.pause_s
+            if not version.pause_s or (may_repeat and is_stale):
+                self._is_measuring = True
+                self._thread.submit(version)
+                return
+
+    def _measure(self, version: _Version) -> _Measurement:
+        began_at_s = time.perf_counter()
+        speed = None
+        try:
+            speed = measure_speed(version.engine, self._thread.stopping)
+        except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
+            log.debug("%s cannot be measured on random inputs: %s", version.engine.manifest.model, exc)
+        return _Measurement(version, speed, began_at_s, time.perf_counter())
+
+    def _take(self, measurement: _Measurement) -> None:
+        """A repeated measurement does not count if a request has run beside it."""
+        version, speed, began_at_s, ended_at_s = measurement
+        if speed is not None and (not version.pause_s or self._computed_at_s < began_at_s):
+            version.estimate.measured(speed)
+        longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))
+        version.pause_s = min(max(2 * version.pause_s, FIRST_PAUSE_S), longest_s)
+        version.measured_at_s = ended_at_s
+        self._is_measuring = False

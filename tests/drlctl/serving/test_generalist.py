@@ -1,0 +1,104 @@
+"""Tests of the generalist on machines that nobody has profiled: a device and its controller follow the reported speeds."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.messages import Decided, DeviceReport, NodeTelemetry, Pong, Speed, Tier, Work
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.protocol.events import Tick
+from drlctl.serving.controller.metrics import Metrics
+from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.decisions import prepare
+from drlctl.serving.device_policy import BundleOnDevice
+from drlctl.serving.generalist import generalist_for
+from tests.envs.profiles import make_observation
+from tests.runtime.protocol_helpers import make_device, received, runs, sent, submit, tiny_manifest
+
+MANIFEST: Manifest = tiny_manifest()
+"""It takes 31 ms on the host that built it."""
+
+
+@cache
+def bundle() -> Bundle:
+    return generalist_for(manifest_profile(MANIFEST))
+
+
+def speeds(slowdown: float, version: str = MANIFEST.version) -> dict[str, Speed]:
+    return {version: Speed((("fp32", slowdown),), decoding=slowdown)}
+
+
+def hear(device: DeviceMachine, at_s: float, **slowdowns: float) -> None:
+    nodes = tuple(NodeTelemetry(tier=tier, speeds=speeds(slowdown)) for tier, slowdown in slowdowns.items())
+    device.handle(received(Pong(sequence=0, nodes=nodes), at_s=at_s, source="up"))
+
+
+def started(slowdown: float, *, upstream: bool = True) -> DeviceMachine:
+    device = make_device(policy=BundleOnDevice(bundle()), upstream=upstream)
+    device.handle(Tick(at_s=0.7, speeds=speeds(slowdown)))
+    return device
+
+
+def tier_of_request(device: DeviceMachine, request_id: int, at_s: float) -> Tier:
+    """The tier that computes the last stage."""
+    out = device.handle(submit(request_id, at_s, deadline_s=2.0))
+    assert not device.node.counters["fallbacks"]
+    if runs(out):
+        return "device"
+    (work,) = (message for message in sent(out, "up") if isinstance(message, Work))
+    return "edge" if work.decision.cuts[1] == MANIFEST.num_stages else "cloud"
+
+
+@pytest.mark.parametrize(
+    ("own", "above", "expected"),
+    [
+        (20.0, {"edge": 1.0}, "edge"),
+        (0.05, {"edge": 1.0}, "device"),
+        (1.0, {"edge": 30.0}, "device"),
+        (20.0, {"edge": 10.0, "cloud": 0.1}, "cloud"),
+        (20.0, {"edge": 0.1, "cloud": 10.0}, "edge"),
+    ],
+)
+def test_the_first_request_goes_to_the_fastest_machine(own: float, above: dict[str, float], expected: Tier) -> None:
+    device = started(own)
+    hear(device, 0.71, **above)
+    assert tier_of_request(device, 1, 0.72) == expected
+
+
+def test_a_device_without_an_edge_is_decided_by_the_policy() -> None:
+    assert tier_of_request(started(20.0, upstream=False), 1, 0.72) == "device"
+
+
+def test_a_replaced_edge_counts_from_its_first_answer() -> None:
+    device = started(3.0)
+    hear(device, 0.71, edge=0.5)
+    assert tier_of_request(device, 1, 0.72) == "edge"
+    hear(device, 0.73, edge=30.0)
+    assert tier_of_request(device, 2, 0.74) == "device"
+
+
+def test_a_slow_device_expects_its_backlog_before_it_has_computed() -> None:
+    device = started(20.0, upstream=False)
+    device.handle(submit(1, 0.72, deadline_s=2.0))
+    assert device.node.telemetry(0.72)[0].backlog_s == pytest.approx(20 * 0.031)
+
+
+@pytest.mark.parametrize(("own", "version", "cuts"), [(20.0, MANIFEST.version, (0, 3)), (20.0, "before", (0, 3)), (0.05, "", (3, 3))])
+def test_the_controller_decides_as_the_device(own: float, version: str, cuts: tuple[int, int]) -> None:
+    """The speed for another version stands in while a new one is measured."""
+    nodes = (NodeTelemetry(tier="device", speeds=speeds(own, version)), NodeTelemetry(tier="edge", speeds=speeds(1.0)))
+    observation = replace(make_observation(cloud__reachable=False, deadline_s=2.0, uplink__delay_s=0.03), model=MANIFEST.model)
+    policy = BundleOnDevice(bundle())
+    policy.fallback.follow(nodes)
+    supervisor = Supervisor(prepare(bundle()), Metrics(lambda: True))
+    supervisor.read(Sender(b"a"), DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=()), 0.0)
+    answer = supervisor.answer(Sender(b"a"), observation).message
+    assert isinstance(answer, Decided)
+    assert answer.decision == policy.decide(observation).decision
+    assert answer.decision.cuts == cuts

@@ -1,0 +1,62 @@
+"""Tests of a host's speed: it starts from a measurement, and follows the times of requests."""
+
+from __future__ import annotations
+
+import pytest
+
+from drlctl.runtime.inference.speed import SMALL_CHANGE_S, SpeedEstimate, Timing
+from drlctl.runtime.messages import Speed
+
+MEASURED = Speed((("fp32", 10.0), ("int8", 20.0)), decoding=4.0, speedup=2.0)
+NOT_DECODED = Timing(0.0, 0.0)
+
+
+def after(slowdowns: list[float], *, is_alone: bool = True, at_s: float = 1.0, decoding: Timing = NOT_DECODED) -> Speed | None:
+    """The report after a measurement and after requests with fp32."""
+    estimate = SpeedEstimate()
+    estimate.measured(MEASURED)
+    assert estimate.report("fp32", 0.0) == MEASURED
+    for slowdown in slowdowns:
+        estimate.add("fp32", Timing(0.01 * slowdown, 0.01), decoding, at_s, is_alone=is_alone)
+    return estimate.report("fp32", at_s)
+
+
+def test_slower_requests_slow_every_variant() -> None:
+    speed = after([30.0] * 5)
+    assert speed is not None
+    assert (speed.of("fp32"), speed.of("int8"), speed.decoding) == pytest.approx((30.0, 60.0, 12.0))
+
+
+def test_decoding_has_a_speed_of_its_own() -> None:
+    speed = after([10.0] * 5, decoding=Timing(0.02, 0.002))
+    assert speed is not None
+    assert (speed.of("fp32"), speed.decoding) == pytest.approx((10.0, 10.0))
+
+
+def test_a_stall_and_a_few_requests_change_nothing() -> None:
+    assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([50.0] * 4) == MEASURED
+
+
+def test_requests_beside_others_are_expected_to_have_one_thread() -> None:
+    assert after([20.0] * 5, is_alone=False) == MEASURED
+
+
+def test_a_small_change_is_reported_late() -> None:
+    assert after([13.0] * 5) == MEASURED
+    late = after([13.0] * 5, at_s=SMALL_CHANGE_S)
+    assert late is not None
+    assert late.slowdown == pytest.approx(13.0)
+
+
+def test_a_host_that_cannot_measure_learns_from_its_first_request() -> None:
+    estimate = SpeedEstimate()
+    assert estimate.report("fp32", 0.0) is None
+    estimate.add("int8", Timing(0.25, 0.01), NOT_DECODED, 1.0, is_alone=True)
+    assert estimate.report("fp32", 1.0) == Speed((("fp32", 25.0),), decoding=25.0)
+
+
+def test_a_new_measurement_replaces_old_requests() -> None:
+    estimate = SpeedEstimate()
+    estimate.add("fp32", Timing(9.0, 0.01), NOT_DECODED, 1.0, is_alone=True)
+    estimate.measured(MEASURED)
+    assert estimate.report("fp32", 2.0) == MEASURED

@@ -1,0 +1,46 @@
+"""Tests of the part of a node that measures its speed."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import closing
+from pathlib import Path
+
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.speed import Timing
+from drlctl.runtime.messages import Speed
+from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter
+
+STALLED = Timing(100.0, 0.01)
+
+
+def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_model: Path) -> None:
+    engine = Engine(digits_model)
+    version = engine.manifest.version
+    engines: dict[str, Engine] = {}
+    done = threading.Semaphore(0)
+    with closing(SpeedMeter(engines, done.release)) as meter:
+        assert meter.speeds(time.perf_counter(), may_repeat=False) == {}
+        engines["digits"] = engine
+        meter.speeds(time.perf_counter(), may_repeat=False)
+        assert done.acquire(timeout=60)
+        assert [variant for variant, _ in meter.speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
+
+        for _ in range(5):
+            meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
+        later_s = time.perf_counter() + LONGEST_PAUSE_S
+        assert round(meter.speeds(later_s, may_repeat=True)[version].slowdown) == 10_000
+        assert done.acquire(timeout=60)
+        assert meter.speeds(later_s, may_repeat=False)[version].slowdown < 5_000
+
+        engines.clear()
+        assert meter.speeds(later_s, may_repeat=True) == {}
+
+
+def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path) -> None:
+    engine = Engine(digits_model)
+    with closing(SpeedMeter({"digits": engine}, lambda: None, emulated=25.0)) as meter:
+        meter.measure_all()
+        assert meter.speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
+    assert not engine.providers(), "nothing was computed"
