@@ -18,6 +18,7 @@
     |-- InvalidConfig               78   invalid scenario or configuration file (also a ValueError)
     |-- PeerError                   76   error of another process
     |   |-- MalformedMessage             bytes that are not a message (also a ValueError)
+    |   |   `-- OtherVersion                 a message of a version of drlctl that this one does not understand
     |   |-- WrongContent                 a file whose bytes do not match its hash
     |   `-- PeerLost                69   the process ended or does not answer (also a ConnectionError)
     |       `-- RoundFailed                  too few clients completed a training round
@@ -117,6 +118,28 @@ class PeerError(DrlctlError):
 
 class MalformedMessage(PeerError, ValueError):
     """A peer sent bytes that are not a valid message."""
+
+
+class OtherVersion(MalformedMessage):
+    """This process and a peer do not understand each other. The message says which of them to upgrade."""
+
+    def __init__(self, detail: str, *, is_older: bool) -> None:
+        """`is_older`: whether the peer is."""
+        self.detail = detail
+        self.is_older = is_older
+        super().__init__(self.between("the peer", "this host"))
+
+    def between(self, peer: str, own: str) -> str:
+        """The sentence with the names of both."""
+        if self.is_older:
+            return f"upgrade drlctl on {peer}: it runs an older version than {own} ({self.detail})"
+        return f"upgrade drlctl on {own}: {peer} runs a newer version than {own} ({self.detail})"
+
+    def of(self, peer: str) -> OtherVersion:
+        """The same error of a client, with the name of the peer."""
+        named = OtherVersion(self.detail, is_older=self.is_older)
+        named.args = (self.between(peer, "this host"),)
+        return named
 
 
 class WrongContent(PeerError):

@@ -33,6 +33,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import open_regular, replace_directory
 from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.newer_data import has_unknown_name, newer_file_text, unknown_fields
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
@@ -330,24 +331,40 @@ def _read(path: Path, limit: int) -> bytes:
     return data
 
 
+class _BundleSchema(msgspec.Struct):
+    """The field that manifests of all schemas have."""
+
+    schema: int = BUNDLE_SCHEMA
+
+
 def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str, Any]]:
     """The manifest, and the file's JSON object."""
+    where = path / MANIFEST_NAME
     try:
-        return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
+        schema = msgspec.json.decode(data, type=_BundleSchema).schema
+        if schema == BUNDLE_SCHEMA:
+            return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
-        raise InvalidBundle(f"{path / MANIFEST_NAME} is not a bundle manifest: {exc}") from exc
+        raise InvalidBundle(
+            newer_file_text(where, str(exc)) if has_unknown_name(exc) else f"{where} is not a bundle manifest: {exc}"
+        ) from exc
+    if schema > BUNDLE_SCHEMA:
+        raise InvalidBundle(newer_file_text(where, f"schema {schema} against {BUNDLE_SCHEMA}"))
+    raise InvalidBundle(f"{where} has schema {schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this drlctl")
 
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
-    if manifest.schema != BUNDLE_SCHEMA:
-        raise InvalidBundle(f"{where} has schema {manifest.schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this drlctl")
+    if unknown := unknown_fields(manifest, written, skipped={"provenance"}):
+        raise InvalidBundle(newer_file_text(where, f"it has the field {unknown[0]}"))
     digest = _manifest_digest(msgspec.structs.replace(manifest, digest=""), written)
     if digest != manifest.digest:
         raise InvalidBundle(
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
         )
     schema = schema_of(manifest.cost_model)
+    if (number := _number_of(manifest.features)) > _number_of(schema):
+        raise InvalidBundle(newer_file_text(where, f"features {number} against {_number_of(schema)}"))
     if manifest.features != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
     num_state = len(state_fields(manifest.cost_model))
@@ -363,6 +380,12 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
         raise InvalidBundle(
             f"{where}: the cost model does not match the catalogue digest {manifest.catalogue_digest[:12]}; train the bundle again"
         )
+
+
+def _number_of(features: str) -> int:
+    """The number in front of a name like `1+job`; 0 for none."""
+    number = features.partition("+")[0]
+    return int(number) if number.isdecimal() and len(number) < 6 else 0
 
 
 def _sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
@@ -395,17 +418,19 @@ def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Pat
 
 
 def _manifest_digest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
-    """SHA-256 of the manifest's fields; only of those that are also in `written`, if given."""
+    """SHA-256 of the manifest's fields; with `written`, of the fields that it has."""
     fields = msgspec.to_builtins(manifest, order="deterministic")
-    return _sha256(msgspec.json.encode(fields if written is None else _in_both(fields, written)))
+    return _sha256(msgspec.json.encode(fields if written is None else _as_written(fields, written)))
 
 
-def _in_both(value: Any, written: Any) -> Any:
-    """`value` without the fields, at any depth, that `written` lacks."""
+def _as_written(value: Any, written: Any) -> Any:
+    """`value` without the fields, at any depth, that `written` lacks, and with those that a newer drlctl has added."""
+    if isinstance(value, dict) and written.keys() - value.keys():
+        return {name: _as_written(value[name], part) if name in value else part for name, part in written.items()}
     if isinstance(value, dict):
-        return {name: _in_both(part, written[name]) for name, part in value.items() if name in written}
+        return {name: _as_written(part, written[name]) for name, part in value.items() if name in written}
     if isinstance(value, list | tuple):
-        return [_in_both(part, other) for part, other in zip(value, written, strict=True)]
+        return [_as_written(part, other) for part, other in zip(value, written, strict=True)]
     return value
 
 

@@ -21,6 +21,7 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
+from drlctl.runtime.newer_data import UPGRADE
 from drlctl.runtime.text import printable_block
 
 OK = 0
@@ -35,7 +36,7 @@ EXIT_CODES: dict[int, str] = {
     65: "a bundle, profile, picture, decision or model that cannot be used",
     69: "a node or controller does not answer, or an extra is not installed",
     INTERNAL: "a node did not start, or drlctl has a fault",
-    76: "a peer does not speak drlctl's protocol",
+    76: "a peer does not speak drlctl's protocol, or one of the two needs an upgrade",
     78: "wrong scenario or configuration; the message names the key",
     128 + signal.SIGINT: "interrupted (Ctrl-C)",
     128 + signal.SIGTERM: "ended by SIGTERM",
@@ -77,7 +78,7 @@ def report(exc: BaseException) -> int:
     message = printable_block(str(exc))
     if isinstance(exc, DrlctlError):
         hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")
-        return _print_error(f"error: {message}{hint}", exc.exit_code)
+        return _print_error(f"error: {message}{'' if UPGRADE in message else hint}", exc.exit_code)
     if isinstance(exc, OSError):
         return _print_error(f"error: {message}", FAILURE)
     return _print_error(

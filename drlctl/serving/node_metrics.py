@@ -6,7 +6,6 @@ import itertools
 import time
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from importlib.metadata import version
 from typing import Literal
 
 import msgspec
@@ -102,7 +101,7 @@ NODE_METRICS = (
         "gauge",
         "Always 1; the labels identify the node",
         {"name": (), "tier": ("device", "edge", "cloud"), "version": ()},
-        lambda report: [((report.name, report.tier, version("drlctl")), 1)],
+        lambda report: [((report.name, report.tier, report.software), 1)],
     ),
     NodeMetric(
         "drlctl_node_ready",

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.errors import MalformedMessage, OtherVersion
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -22,6 +23,8 @@ class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A process without a usable answer."""
 
     reason: str
+    is_other_version: bool = False
+    """Whether it runs, but this version of drlctl cannot talk to it."""
 
 
 class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +78,8 @@ class Questions:
         while (frames := self._dealers[name].recv()) is not None:
             try:
                 message = from_frames(frames)[0]
+            except OtherVersion as exc:
+                return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_other_version=True)
             except MalformedMessage as exc:
                 return Silent(reason=f"{self._addresses[name]} answers nonsense: {exc}")
             if getattr(message, "request_id", None) != request_id:
@@ -91,7 +96,9 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     for given, report in processes.items():
         name = report.name if isinstance(report, StatusReport) else "controller" if isinstance(report, ControllerReport) else given
         named[given if name in named else name] = report
-    down = [f"{name} is DOWN: {report.reason}" for name, report in named.items() if isinstance(report, Silent)]
+    silent = {name: report for name, report in named.items() if isinstance(report, Silent)}
+    down = [report.reason if report.is_other_version else f"{name} is DOWN: {report.reason}" for name, report in silent.items()]
+    upgrades = [sentence for report in named.values() if not isinstance(report, Silent) for sentence in report.upgrades]
     lost = [
         f"{name} does not reach the {TIERS[TIERS.index(report.tier) + 1]}"
         for name, report in named.items()
@@ -104,7 +111,8 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         if isinstance(report, ControllerReport) and report.reload_error
     ]
     return SystemStatus(
-        processes=named, problems=(*down, *lost, *_other_versions(named), *stopping, *refused, *_troubles(named), *_drifts(named))
+        processes=named,
+        problems=(*down, *upgrades, *lost, *_other_versions(named), *stopping, *refused, *_troubles(named), *_drifts(named)),
     )
 
 

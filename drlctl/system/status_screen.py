@@ -29,8 +29,8 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
             print_grid(grid, file)
     if edges := [line for node in nodes for line in _edges(node)]:
         _print_text(["", *edges], file)
-    if loaded := _loaded(status):
-        _print_text(["", *loaded], file)
+    if contents := [*_loaded(status), *_software(status)]:
+        _print_text(["", *contents], file)
     if devices:
         _print_text(["", *_answers(devices, since)], file)
     if decisions := [one for device in devices for one in device.decisions]:
@@ -68,11 +68,27 @@ def _loaded(status: SystemStatus) -> list[str]:
     return [f"in memory of {', '.join(names)}: {loaded}" for loaded, names in holders.items()]
 
 
+def _software(status: SystemStatus) -> list[str]:
+    """The versions of drlctl, with the processes that run them."""
+    answers = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
+    told = {
+        name: version
+        for report in answers.values()
+        if isinstance(report, ControllerReport)
+        for name, version in report.device_software.items()
+    }
+    runners: dict[str, list[str]] = {}
+    for name, version in (told | {name: report.software for name, report in answers.items()}).items():
+        runners.setdefault(version, []).append(name)
+    return [f"drlctl on {', '.join(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+
+
 def _nodes(status: SystemStatus) -> Grid:
     """Queue, memory and requests of each node, then of tiers that only a node below has told about."""
     rows = [_node_row(name, node.telemetry[0], node.counters, node.stopping) for name, node in status.nodes.items()]
     rows += [_node_row(tier, seen, None, False) for tier, seen in _told(status).items()]
-    rows += [(name, "DOWN", *["-"] * 5) for name, report in status.processes.items() if isinstance(report, Silent)]
+    silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
+    rows += [(name, "REFUSED" if report.is_other_version else "DOWN", *["-"] * 5) for name, report in silent.items()]
     return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
 
 

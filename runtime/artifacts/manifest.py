@@ -21,11 +21,12 @@ import numpy as np
 
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.artifacts.version import version_of
+from drlctl.runtime.artifacts.version import NOT_IN_VERSION, version_of
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, unknown_name
 from drlctl.runtime.files import below
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
+from drlctl.runtime.newer_data import has_unknown_name, newer_file_text, unknown_fields
 from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import raw_bytes
@@ -372,15 +373,27 @@ class _Format(msgspec.Struct):
 
 
 def parse_manifest(data: bytes, origin: str) -> Manifest:
-    """Decode a manifest. `origin` names it in errors. Raises UnknownModel if it is corrupt or has another format."""
+    """Decode a manifest. `origin` names it in errors.
+
+    Raises UnknownModel if it is corrupt, has another format, or has an unknown field that may change the answers.
+    """
     try:
         found = msgspec.json.decode(data, type=_Format).format
-        if found == FORMAT:
-            return msgspec.json.decode(data, type=Manifest)
+        if found > FORMAT:
+            raise UnknownModel(newer_file_text(origin, f"format {found} against {FORMAT}"))
+        if found < FORMAT:
+            raise UnknownModel(
+                f"{origin} has format {found}, but this drlctl reads format {FORMAT}; add the model again with `drlctl models add`"
+            )
+        manifest = msgspec.json.decode(data, type=Manifest)
+        unknown = unknown_fields(manifest, msgspec.json.decode(data), NOT_IN_VERSION | {"version"})
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
-        raise UnknownModel(f"{origin} is not a model manifest: {exc}") from exc
-    fix = "upgrade drlctl on this host" if found > FORMAT else "add the model again with `drlctl models add`"
-    raise UnknownModel(f"{origin} has format {found}, but this drlctl reads format {FORMAT}; {fix}")
+        raise UnknownModel(
+            newer_file_text(origin, str(exc)) if has_unknown_name(exc) else f"{origin} is not a model manifest: {exc}"
+        ) from exc
+    if unknown:
+        raise UnknownModel(newer_file_text(origin, f"it has the field {unknown[0]}"))
+    return manifest
 
 
 def path_of(directory: Path, file: StoredFile) -> Path:

@@ -10,6 +10,7 @@ import msgspec
 from drlctl.runtime.errors import InvalidTensor
 
 WIRE_VERSION = 5
+"""The protocol number. Raise it for a change that is not only an addition (runtime/transport/compatibility.py)."""
 
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
@@ -57,6 +58,8 @@ Fraction = Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
 AtLeastOne = Annotated[int, msgspec.Meta(ge=1)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+Software = Annotated[str, msgspec.Meta(max_length=64)]
+"""The version of drlctl that a process runs; empty if it is unknown."""
 Version = Annotated[str, msgspec.Meta(max_length=64)]
 """`Manifest.version`; empty if it is unknown."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Status, Tier, Version, check_request_id
+from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Software, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.policies import PolicyView
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
@@ -180,6 +180,9 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Device only: the edges that it knows."""
     moved_to: str | None = None
     """Edge only: address of the edge to which its service has moved."""
+    software: Software = ""
+    upgrades: tuple[str, ...] = ()
+    """For each process of another version that it does not understand, a sentence that says which to upgrade."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -209,3 +212,8 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The state of the learner's latest candidate; empty if there was none."""
     page: str = ""
     """Address of the live page; empty for none."""
+    software: Software = ""
+    upgrades: tuple[str, ...] = ()
+    """As in StatusReport."""
+    device_software: dict[str, Software] = {}
+    """Name of a device -> its version; of the first few devices that have another one than the controller."""

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Name, Reason, Status
+from drlctl.runtime.messages.common import Count, DecidedBy, Name, Reason, Software, Status
 from drlctl.runtime.messages.policies import Digest, PolicyView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observation
@@ -81,6 +81,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     policy: PolicyView = PolicyView()
     is_idle: bool = False
     """Whether the next report may take IDLE_PERIOD_S."""
+    software: Software = ""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

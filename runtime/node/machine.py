@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.energy.model import ComputePower, RadioPower
+from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.inference.cache import CacheConfig
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, DistributionMessage, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.protocol import events
@@ -29,6 +31,7 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
+from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
@@ -73,6 +76,7 @@ class NodeMachine:
         self._providers: dict[str, tuple[str, ...]] = {}
         self._episodes = EpisodeStarts(peers, downstream)
         self._notes = StateNotes()
+        self._other_versions = OtherVersions(identity.name)
 
     def handle(self, event: Event) -> list[Effect]:
         """Process an event that is not for the owner itself, and return what follows from it."""
@@ -100,11 +104,20 @@ class NodeMachine:
                 return self._on_connection(event)
             case events.Undelivered():
                 return self._on_undelivered(event)
+            case events.NotUnderstood():
+                self.counters["malformed"] += 1
+                return [*self._other_versions.add(event.sender, self._name_of(event), event.error, event.at_s)]
             case events.Stop():
                 self.is_stopping = True
                 return [*self.down.leave()]
         self.counters["malformed" if isinstance(event, events.Rejected) else "unexpected"] += 1
         return []
+
+    def _name_of(self, event: events.NotUnderstood) -> str:
+        if event.source == "down":
+            return event.sender or "a client or a node below"
+        above = "edge" if self.identity.tier == "device" else "cloud"
+        return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
 
     def _from_below(self, event: Received) -> list[Instruction]:
         match message := event.message:
@@ -166,6 +179,8 @@ class NodeMachine:
 
     def _on_connection(self, event: events.ConnectionChanged) -> list[Effect]:
         """Use what the socket knows about a connection, before a heartbeat is missed."""
+        if event.change == "closed":
+            self._other_versions.forget(event.peer.decode(errors="replace"))
         peer = self.peers.by_name.get(event.peer)
         if peer is None or peer not in self.peers.active:
             return []
@@ -272,6 +287,8 @@ class NodeMachine:
             models=self.models.names,
             providers=self._providers,
             stopping=self.is_stopping,
+            software=SOFTWARE_VERSION,
+            upgrades=self._other_versions.sentences(at_s),
         )
 
     # ------------------------------------------------------------ episodes, the end, and errors

@@ -17,7 +17,7 @@ from drlctl.runtime.artifacts.fetch import fetch_manifest, fetch_segments
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest
 from drlctl.runtime.artifacts.segments import all_segments, files_of
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel, manifest_file
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed, PeerError, PeerLost
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed, OtherVersion, PeerError, PeerLost
 from drlctl.runtime.files import cache_dir
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU
@@ -114,7 +114,7 @@ class _Fetcher(NamedTuple):
             )
             with Session(context, address) as session:
                 return {model: self._fetch(session, model) for model in self.models}
-        except (PeerLost, NotAllowed) as exc:
+        except (PeerLost, NotAllowed, OtherVersion) as exc:
             if not has_all:
                 raise
             log.warning("starting with the models that were fetched before: %s", exc)

@@ -7,11 +7,12 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from drlctl.runtime.errors import InvalidConfig, MalformedMessage
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.messages import Refused
-from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, Received, Rejected, Send, Source
+from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, NotUnderstood, Received, Rejected, Send, Source
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller
 
@@ -114,10 +115,15 @@ class NodeSockets:
         moving = [key for key, dealer in self._dealers.items() if dealer.look(self._replace_after_s, at_s)]
         return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
 
-    def _event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected:
+    def _event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:
         at_s = time.perf_counter()
         try:
             message, payload = unseal(frames)
+        except OtherVersion as exc:
+            if source != "down":
+                return NotUnderstood(source=source, sender=peer.decode(), error=exc, at_s=at_s)
+            self.router.send(peer, [NOTICE])
+            return NotUnderstood(source=source, sender=self.router.sender.name if self.router.sender else "", error=exc, at_s=at_s)
         except MalformedMessage as exc:
             log.debug("malformed message from %s: %s", source, exc)
             return Rejected(reason=str(exc), at_s=at_s)

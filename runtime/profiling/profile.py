@@ -18,6 +18,7 @@ from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
+from drlctl.runtime.newer_data import newer_file_text
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
@@ -469,9 +470,18 @@ def save_profile(profile: Profile, path: Path) -> None:
     write_json(path, profile)
 
 
+class _ProfileSchema(msgspec.Struct):
+    """The field that profiles of all schemas have."""
+
+    schema: int = 1
+
+
 def load_profile(path: Path) -> Profile:
     """Read a profile. Raises InvalidProfile if it is missing, corrupt or has another schema."""
-    profile = read_json(path, Profile, "a profile", error=InvalidProfile, fix="make one with `drlctl profile`")
-    if profile.schema != SCHEMA:
-        raise InvalidProfile(f"expected schema {SCHEMA} in {path}, got {profile.schema}; measure it again")
-    return profile
+    fix = "make one with `drlctl profile`"
+    schema = read_json(path, _ProfileSchema, "a profile", error=InvalidProfile, fix=fix).schema
+    if schema > SCHEMA:
+        raise InvalidProfile(newer_file_text(path, f"schema {schema} against {SCHEMA}"))
+    if schema < SCHEMA:
+        raise InvalidProfile(f"expected schema {SCHEMA} in {path}, got {schema}; measure it again")
+    return read_json(path, Profile, "a profile", error=InvalidProfile, fix=fix)

@@ -13,6 +13,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
@@ -43,6 +44,16 @@ class Rejected(msgspec.Struct, frozen=True, kw_only=True):
     """A message arrived that could not be decoded, or that its sender may not send."""
 
     reason: str
+    at_s: float
+
+
+class NotUnderstood(msgspec.Struct, frozen=True, kw_only=True):
+    """A message arrived from another version of drlctl that this one cannot read, or that cannot read this one."""
+
+    source: Source
+    sender: str
+    """Address of the peer or controller. From below: the name of its key; empty without keys."""
+    error: OtherVersion
     at_s: float
 
 
@@ -249,6 +260,7 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
 Event = (
     Received
     | Rejected
+    | NotUnderstood
     | Computed
     | ComputedBatch
     | MeasuredRun

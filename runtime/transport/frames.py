@@ -1,6 +1,7 @@
 """The wire format: messages and tensors as frames, without pickle.
 
-    frame 0   magic b"drl4" + MessagePack of [message, tensor specs], with [codec, tensor headers] appended unless it is identity
+    frame 0   b"drl", the protocol number, and MessagePack of [message, tensor specs],
+              with [codec, tensor headers] appended unless it is identity
     frame 1+  one tensor each: its raw bytes in C order, or the codec's output (runtime/transport/codecs)
 
 Decoding returns a valid message or raises MalformedMessage, whatever a peer sends. Sizes are checked before memory is allocated, and
@@ -19,10 +20,11 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage
-from drlctl.runtime.messages import WIRE_VERSION, Message, TensorSpec
+from drlctl.runtime.messages import Message, TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, unpack
 from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, dtype_of, raw_bytes, read_raw, spec_of, write_raw
+from drlctl.runtime.transport.compatibility import MAGIC, check_version, unknown_in_message
 
 MAX_FRAMES = 1 + MAX_TENSORS
 """A header and the tensors."""
@@ -32,8 +34,6 @@ HEADER_BYTES = 160
 
 BytesOf = Callable[[Message, Payload], int]
 """Returns the size of a message on the wire, like `sealed_bytes`."""
-
-_MAGIC = b"drl%d" % WIRE_VERSION
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
@@ -58,7 +58,7 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Fram
     check_fits(tensors)
     packed = [np.asarray(tensor, order="C") for tensor in tensors]
     envelope = _Envelope(message, tuple(spec_of(tensor) for tensor in packed))
-    frames: list[Frame] = [_MAGIC + _ENCODER.encode(envelope)]
+    frames: list[Frame] = [MAGIC + _ENCODER.encode(envelope)]
     frames.extend(write_raw(tensor) for tensor in packed)
     return frames
 
@@ -77,7 +77,7 @@ def seal(message: Message, payload: Payload) -> list[Frame]:
         envelope = _Envelope(message, payload.specs)
     else:
         envelope = _EncodedEnvelope(message, payload.specs, payload.codec, payload.headers)
-    return [_MAGIC + _ENCODER.encode(envelope), *payload.frames]
+    return [MAGIC + _ENCODER.encode(envelope), *payload.frames]
 
 
 def unseal(frames: Sequence[Frame]) -> tuple[Message, Payload]:
@@ -111,16 +111,16 @@ def sealed_bytes(message: Message, payload: Payload) -> int:
 
 
 def _open(frames: Sequence[Frame]) -> _EncodedEnvelope:
-    """Decode the header of a message, and check it against the frames. Raises MalformedMessage."""
+    """Decode the header of a message, and check it against the frames. Raises MalformedMessage, which may be OtherVersion."""
     check_sizes(frames)
     header = bytes(frames[0])
-    if header[: len(_MAGIC)] != _MAGIC:
-        raise MalformedMessage(
-            f"expected a header that starts with {_MAGIC!r}, got {header[:4]!r}: the peer is not drlctl, or has another wire version"
-        )
+    if header[: len(MAGIC)] != MAGIC:
+        check_version(header)
+        raise MalformedMessage(f"expected a header that starts with {MAGIC!r}, got {header[:4]!r}: the peer is not drlctl")
     try:
-        envelope = _DECODER.decode(memoryview(header)[len(_MAGIC) :])
+        envelope = _DECODER.decode(memoryview(header)[len(MAGIC) :])
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as exc:  # bad UTF-8 is a plain ValueError
+        check_version(header, exc)
         raise MalformedMessage(f"cannot decode the header of {len(header)} bytes: {exc}") from exc
     if len(envelope.tensors) != len(frames) - 1:
         raise MalformedMessage(f"the header has specifications of {len(envelope.tensors)} tensors, but {len(frames) - 1} frames follow")
@@ -147,7 +147,7 @@ def _check_encoding(envelope: _EncodedEnvelope) -> None:
     try:
         find_codec(envelope.codec)
     except InvalidDecision as exc:
-        raise MalformedMessage(str(exc)) from exc
+        raise unknown_in_message(exc) from exc
     num_headers = len(envelope.headers)
     num_due = 0 if envelope.codec == IDENTITY else len(envelope.tensors)
     if num_headers != num_due:

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, PeerLost
+from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, OtherVersion, PeerLost
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Outcome, Refused, Submit
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import LATE_S, RETRY_S, no_connection, session_ids
@@ -77,7 +78,7 @@ class Multiplexer:
         """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
 
         The future cannot be cancelled, and ends at most LATE_S after the deadline.  Its errors are PeerLost, NotAllowed if the key lacks
-        the role, and InvalidTensor for tensors that no message can carry.
+        the role, OtherVersion, and InvalidTensor for tensors that no message can carry.
         """
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
@@ -134,6 +135,10 @@ class Multiplexer:
         while (frames := self._dealer.recv()) is not None:
             try:
                 message, tensors = from_frames(frames)
+            except OtherVersion as exc:  # it does not tell which request it is about
+                while self._sent:
+                    self._sent.popitem()[1].reply.set_exception(exc.of(split_address(self._dealer.address)[0]))
+                continue
             except MalformedMessage as exc:
                 log.warning("%s sent a message that cannot be read: %s", self._dealer.address, exc)
                 continue

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput, MalformedMessage, NotAllowed, PeerLost
+from drlctl.runtime.errors import InvalidInput, MalformedMessage, NotAllowed, OtherVersion, PeerLost
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     Decision,
@@ -91,7 +91,10 @@ class Session:
         frames = self.dealer.recv()
         if frames is None and self._poller.wait(timeout_s):
             frames = self.dealer.recv()
-        return None if frames is None else from_frames(frames)
+        try:
+            return None if frames is None else from_frames(frames)
+        except OtherVersion as exc:
+            raise exc.of(split_address(self.address)[0]) from None
 
     def infer(
         self,

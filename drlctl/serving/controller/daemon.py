@@ -30,9 +30,11 @@ import numpy as np
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage
+from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     BundleFound,
     BundleQuery,
@@ -45,7 +47,9 @@ from drlctl.runtime.messages import (
     Refused,
     StatusQuery,
 )
+from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen, is_wildcard
 from drlctl.serving.controller.bundle_source import BundleSource
@@ -142,6 +146,7 @@ class Daemon:
         """As the devices were last told."""
         self._sent_bundles: set[tuple[str, str]] = set()
         """Device and digest, since the last check."""
+        self._other_versions = OtherVersions("the controller")
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
@@ -198,6 +203,8 @@ class Daemon:
             "troubles": self._supervisor.troubles,
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "learning": self._supervisor.learning,
+            "software": SOFTWARE_VERSION,
+            "upgrades": self._other_versions.sentences(time.monotonic()),
         }
 
     def exposition(self) -> bytes:
@@ -253,6 +260,9 @@ class Daemon:
     def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
         try:
             message, payload = unseal(frames)  # tensors stay encoded, because decoding them may take long
+        except OtherVersion as exc:
+            self._refuse_version(router, Sender(peer, router.sender), exc)
+            return
         except MalformedMessage:
             self.metrics.malformed.inc()
             return  # without a request id there is no answer, and the device times out
@@ -305,6 +315,7 @@ class Daemon:
                 self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
+        software = [(device.name, device.report.software) for device in self._supervisor.devices.values()]
         beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}
         return ControllerReport(
             request_id=request_id,
@@ -319,6 +330,9 @@ class Daemon:
             drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
             learning=self._supervisor.learning,
             page=self._page,
+            software=SOFTWARE_VERSION,
+            upgrades=self._other_versions.sentences(self._ticked_at_s),
+            device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
         )
 
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
@@ -327,6 +341,12 @@ class Daemon:
         request_id = getattr(message, "request_id", None)
         if request_id is not None:
             self._send(router, peer, Refused(request_id=request_id, message=text))
+
+    def _refuse_version(self, router: Router, sender: Sender, error: OtherVersion) -> None:
+        self.metrics.malformed.inc()
+        router.send(sender.connection, [NOTICE])
+        for note in self._other_versions.add(sender.bound_name, sender.bound_name or "a node or command", error, self._ticked_at_s):
+            log_state(note.text, note.details, note.level)
 
     def _send(self, router: Router, peer: bytes, message: Message, tensors: Sequence[np.ndarray] = ()) -> None:
         if not router.send(peer, to_frames(message, tensors)):

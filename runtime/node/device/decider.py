@@ -344,6 +344,7 @@ class Decider:
             origins=origins,
             policy=self.view,
             is_idle=is_idle,
+            software=now.software,
         )
         for policy in self.policies.held:
             policy.fallback.read(report, at_s)

@@ -137,7 +137,7 @@ class DeviceMachine:
                 return self.decider.policies.on_saved(event)
             case ConnectionChanged(source="controller"):
                 self.decider.on_connection(event)
-                return []
+                return self.node.handle(event)
             case ConnectionChanged():
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case Announced():

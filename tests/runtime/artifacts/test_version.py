@@ -63,7 +63,7 @@ def test_a_version_in_the_file_is_not_trusted() -> None:
 
 def test_another_format_is_one_clear_error() -> None:
     """Also if its fields are unknown.  A manifest without a format has the first one."""
-    with pytest.raises(UnknownModel, match=f"the file has format {FORMAT + 1}, .*upgrade drlctl"):
+    with pytest.raises(UnknownModel, match=f"upgrade drlctl on this host: the file .*format {FORMAT + 1}"):
         parse_manifest(msgspec.json.encode({"format": FORMAT + 1}), "the file")
     without = {name: value for name, value in msgspec.to_builtins(TINY).items() if name != "format"}
     assert parse_manifest(msgspec.json.encode(without), "the file") == TINY

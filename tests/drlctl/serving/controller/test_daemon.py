@@ -120,7 +120,7 @@ def rubbish() -> dict[str, list[Frame]]:
         "empty": [b""],
         "truncated": [header[: len(header) // 2]],
         "longer": [header + b"\xff\xff"],
-        "another version": [b"drl0" + header[4:]],
+        "another program": [b"GET " + header[4:]],
         "nan": [header.replace(msgspec.msgpack.encode(0.3), msgspec.msgpack.encode(float("nan")))],
         "oversized header": [header + bytes(128 * 1024)],
         "frames": [header, *[b"x"] * 40],
