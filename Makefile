@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick soak providers lowest lock check bench docs clean install
+.PHONY: help demo test quick soak providers lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -51,6 +51,9 @@ lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=
 	@{ grep '^torch==' constraints.txt; echo 'onnxruntime-openvino; sys_platform == "linux" and platform_machine == "x86_64"'; } | \
 	  $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate --custom-compile-command 'make lock' \
 	  --output-file constraints.txt $(ARGS) pyproject.toml -
+
+kept: $(STAMP)  ## write this version's messages, model folder, bundle and profile into tests/kept, for the tests of later versions
+	@$(BIN)/python -m tests.kept
 
 check: $(STAMP)  ## format, lint, types and the import rules
 	@echo "== ruff format"

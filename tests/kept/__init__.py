@@ -1,0 +1,1 @@
+"""Messages and files of each version of drlctl, in a folder with its number.  `make kept` writes those of the present version."""

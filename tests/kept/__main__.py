@@ -1,0 +1,103 @@
+"""Write the folder of the present version anew.  Those of earlier versions never change."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import shutil
+import tempfile
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from PIL import Image
+
+from drlctl.agents.learned.bundle import save_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.messages import WIRE_VERSION, Work
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.profiling.profile import save_profile
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.transport.codecs import CODECS
+from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.runtime.transport.compatibility import NOTICE
+from drlctl.runtime.transport.frames import from_frames, seal, to_frames
+from tests.drlctl.bundles import make_bundle
+from tests.envs.profiles import make_observation
+from tests.kept.contents import PRESENT, KeptAnswers, KeptDecisions, KeptMessage, KeptMessages, plain
+from tests.runtime.models.onnx_files import paint, write
+from tests.runtime.transport.test_frames import CASES, DECISION
+
+NETWORK = """(float[1,3,16,16] x) => (float[1,2] y) {
+    a = Conv<pads=[1,1,1,1]>(x, first)  b = Relu(a)  c = Conv<pads=[1,1,1,1]>(b, second)  d = Relu(c)
+    e = GlobalAveragePool(d)  f = Flatten(e)  y = MatMul(f, last)
+}"""
+
+
+def keep_messages(folder: Path) -> None:
+    """Those of tests/runtime/transport/test_frames.py, which has every kind, and one for each codec of tensors."""
+    work = Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2)
+    tensor = np.maximum(0, np.arange(-16, 16, dtype=np.float32)).reshape(1, 2, 4, 4)
+    every = [*(to_frames(*case) for case in CASES), *(seal(work, pack([tensor], codec)) for codec in CODECS)]
+    kept = []
+    for frames in every:
+        message, tensors = from_frames(frames)
+        kept.append(KeptMessage(type(message).__name__, list(map(bytes, frames)), plain(message), plain(tensors)))
+    write_lines(folder / "messages.json", KeptMessages(WIRE_VERSION, NOTICE, kept))
+
+
+def keep_model(folder: Path, scratch: Path) -> None:
+    """A classifier of pictures with random weights, as `drlctl models add` builds it, and its profile."""
+    rng = np.random.default_rng(0)
+    shapes = {"first": (4, 3, 3, 3), "second": (4, 4, 3, 3), "last": (4, 2)}
+    file = write(scratch, NETWORK, **{name: rng.normal(0.05, 0.2, shape).astype(np.float32) for name, shape in shapes.items()})
+    options = ModelOptions(data=paint(scratch, blue="blue", red="red"), variants=("fp32", "fp16"))
+    model = shutil.copytree(build_spec(add_spec(str(file), options), scratch), folder / "model")
+    picture = io.BytesIO()
+    Image.fromarray(rng.integers(0, 256, (16, 16, 3), np.uint8)).save(picture, "png")
+    engine = Engine(model)
+    manifest = engine.manifest
+    inputs = [manifest.decode(np.frombuffer(picture.getvalue(), np.uint8))]
+    outputs = {variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist() for variant in manifest.variants}
+    write_lines(folder / "answers.json", KeptAnswers(manifest.version, picture.getvalue(), outputs))
+    save_profile(profile := reference_profile(model), folder / "profile.json")
+    write_lines(folder / "profile-values.json", plain(profile))
+
+
+def keep_bundle(folder: Path) -> None:
+    """Its random weights are large, so that its decisions depend on all features."""
+    key = OwnKey(bytes(32))
+    bundle = save_bundle(make_bundle(scale=1.0), folder / "bundle", key)
+    observations = [
+        make_observation(uplink__rate_bytes_per_s=rate, edge__backlog_s=backlog_s, deadline_s=deadline_s)
+        for rate, backlog_s, deadline_s in itertools.product((1e4, 1e5, 1e6, 1e7), (0.0, 0.05, 0.5), (0.05, 0.3))
+    ]
+    policy = BundlePolicy(bundle)
+    cases = [(observation, policy.decide(observation), float(policy.scores(observation).max())) for observation in observations]
+    write_lines(folder / "decisions.json", KeptDecisions(key.public, bundle.manifest.digest, cases))
+
+
+def write_lines(path: Path, value: object) -> None:
+    """JSON with a line for each message, so that a diff shows which have changed."""
+    path.write_bytes(msgspec.json.encode(value).replace(b'{"kind":', b'\n{"kind":') + b"\n")
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = Path(scratch) / "kept"
+        folder.mkdir()
+        keep_messages(folder)
+        keep_model(folder, Path(scratch))
+        keep_bundle(folder)
+        if PRESENT.exists():
+            shutil.rmtree(PRESENT)
+        shutil.copytree(folder, PRESENT)
+    print(f"wrote {PRESENT}; commit it")
+
+
+if __name__ == "__main__":
+    main()

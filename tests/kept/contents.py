@@ -1,0 +1,63 @@
+"""The content of a version's folder.
+
+messages.json     frames, and the values that they had
+model/            a model folder; answers.json has an input and its outputs
+bundle/           a signed bundle; decisions.json has its signer, observations and its decisions
+profile.json      a profile; profile-values.json has the values that it had
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+import drlctl
+from drlctl.runtime.messages import Decision, Observation
+
+KEPT = Path(__file__).parent
+PRESENT = KEPT / drlctl.__version__.partition(".dev")[0]
+
+
+class KeptMessage(msgspec.Struct):
+    kind: str
+    frames: list[bytes]
+    values: Any
+    tensors: Any
+
+
+class KeptMessages(msgspec.Struct):
+    protocol: int
+    notice: bytes
+    messages: list[KeptMessage]
+
+
+class KeptAnswers(msgspec.Struct):
+    version: str
+    picture: bytes
+    outputs: dict[str, list[float]]
+    """By variant."""
+
+
+class KeptDecisions(msgspec.Struct):
+    signer: str
+    digest: str
+    cases: list[tuple[Observation, Decision, float]]
+    """With the decision's score."""
+
+
+def plain(value: object) -> Any:
+    """The value as JSON, with the name of every field, also of those that have their default or are sent without a name."""
+    if isinstance(value, msgspec.Struct):
+        return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
+    if isinstance(value, np.ndarray):
+        return {"dtype": value.dtype.name, "shape": list(value.shape), "values": value.ravel().tolist()}
+    if isinstance(value, dict):
+        return {str(key): plain(part) for key, part in value.items()}
+    if isinstance(value, tuple | list):
+        return [plain(part) for part in value]
+    if isinstance(value, bytes):
+        return value.hex()
+    return str(value) if isinstance(value, float) and not np.isfinite(value) else value
