@@ -56,6 +56,7 @@ from drlctl.serving.controller.bundle_source import BundleSource
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorder
+from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.drift import MAX_DRIFT
@@ -147,6 +148,7 @@ class Daemon:
         self._sent_bundles: set[tuple[str, str]] = set()
         """Device and digest, since the last check."""
         self._other_versions = OtherVersions("the controller")
+        self._shares = TimeShares()
         self._waker = Waker()
         self._loader = JobThread("reload", self._load_aside, self._waker.wake)
         self._reload_wanted = False
@@ -254,8 +256,14 @@ class Daemon:
         for _ in range(BATCH):
             received = router.recv()
             if received is None:
+                self._shares.clear()
                 return
-            self._answer(router, *received)
+            name = Sender(received[0], router.sender).bound_name
+            if not name:
+                self._answer(router, *received)
+            elif not self._shares.is_used_up(name, began_at_s := time.monotonic()):
+                self._answer(router, *received)
+                self._shares.spend(name, time.monotonic() - began_at_s)
 
     def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
         try:

@@ -14,6 +14,7 @@ from drlctl.runtime.messages import DeviceReport, StatusQuery
 from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.controller.history import FairLog
 from drlctl.serving.controller.recorder import read_recorded
+from drlctl.serving.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
 from drlctl.serving.controller.supervisor import MAX_DEVICES, Sender
 from tests.drlctl.processes import Asker, daemon, until
 from tests.drlctl.serving.world import World, device_on, rule_bundle, supervised
@@ -48,6 +49,17 @@ def test_a_flood_pushes_out_only_its_own_entries() -> None:
     for number, device in enumerate(["a", "b", "a", *["liar"] * 100, "b"]):
         log.add(device, number)
     assert log.entries() == [0, 1, 2, 100, 101, 102, 103]
+
+
+def test_a_key_that_has_had_its_time_waits_for_the_next_period() -> None:
+    shares = TimeShares()
+    assert not shares.is_used_up("liar", 0.0)
+    shares.spend("liar", 1.1 * MAX_SPENT_S)
+    assert [shares.is_used_up(name, 0.9 * PERIOD_S) for name in ("liar", "camera")] == [True, False]
+    assert not shares.is_used_up("liar", PERIOD_S)
+    shares.spend("liar", 1.1 * MAX_SPENT_S)
+    shares.clear()
+    assert not shares.is_used_up("liar", PERIOD_S)
 
 
 @pytest.mark.live
