@@ -171,12 +171,13 @@ class Site:
         above = {"device": "edge", "edge": "cloud"}.get(tier)
         model = () if "--model" in options else ("--model-dir", self._model_dir)
         upstream = ("--upstream", self.address(above)) if above else ()
-        self._start(tier, tier, "node", "--tier", tier, "--scenario", "my.toml", "--emulate", *model, *upstream, *options)
+        self.start(tier, tier, "node", "--tier", tier, "--scenario", "my.toml", "--emulate", *model, *upstream, *options)
 
     def start_controller(self, bundle: Path, *options: object) -> None:
-        self._start("controller", "edge", "serve", bundle, "--older", *options)
+        self.start("controller", "edge", "serve", bundle, "--older", *options)
 
-    def _start(self, name: str, host: str, *arguments: object) -> None:
+    def start(self, name: str, host: str, *arguments: object) -> None:
+        """Start a node or the controller again, and wait until it is ready."""
         self.kill(name)
         listen = f"tcp://{self.network.everywhere}:{PORTS[name]}"
         with (self.work / f"{name}.log").open("ab") as log:

@@ -40,6 +40,8 @@ RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median is of the samples of this time, but of at least and at most so many."""
+FOLLOW_S = 5.0
+"""Time that a node has to report a new speed, for a cost model that follows it."""
 PROBE_S = 2.0
 """During drift, an unused tier that has drifted, or was never measured, gets a request this often."""
 FIRST_RISK_S, LAST_RISK_S = 5.0, 60.0
@@ -62,6 +64,7 @@ class _Samples:
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float, Times]] = deque(maxlen=MAX_SAMPLES)
         """(ratio, when, times)"""
+        self.beyond_since_s = math.inf
 
     def add(self, times: Times, at_s: float) -> None:
         times = Times(*(min(max(SHORTEST_S, value), MAX_AMOUNT) for value in times))
@@ -72,6 +75,7 @@ class _Samples:
     def forget_unless_since(self, at_s: float) -> None:
         if self._samples and self._samples[-1][1] < at_s:
             self._samples.clear()
+            self.beyond_since_s = math.inf
 
     @property
     def last_ratio(self) -> float:
@@ -175,7 +179,16 @@ class DriftWatch:
         matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
         if part == "latency" and self._model.speeds is not None and not self._model.link_ranges:
             matters = False  # the rule would decide with the same predictions
-        return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_large and matters)
+        is_beyond = is_large and matters
+        if part in TIERS and self._model.speeds is not None:
+            is_beyond = self._has_lasted(part, is_beyond)
+        return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond)
+
+    def _has_lasted(self, part: Part, is_beyond: bool) -> bool:
+        """Whether a tier has been beyond the limit for so long that its node should have reported another speed."""
+        samples = self._samples[part]
+        samples.beyond_since_s = min(samples.beyond_since_s, self._now_s) if is_beyond else math.inf
+        return self._now_s - samples.beyond_since_s >= FOLLOW_S
 
     def _correct(self) -> None:
         """Give the rule the measured speeds during drift.  That takes milliseconds, so changes of less than a fifth do not count."""

@@ -12,7 +12,7 @@ import msgspec
 from drlctl.agents.heuristics.generalist import generalist_start
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, pack_bundle
 from drlctl.envs.cost.catalogue import catalogue_for_any_machines, decisions_digest
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import schema_of
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.messages import TIERS
@@ -28,11 +28,8 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
     Of the scenario, it uses the objective, the deadline, the energy model, the privacy limit and the codecs that the profile has.
     No link and no load is drift for it.  `created_at` as in Provenance.
     """
-    replace = msgspec.structs.replace
-    chosen = within_profile(scenario or load_scenario(SCENARIO), profile)
-    every = replace(build_cost_model(profile, chosen), link_ranges=(), shortest_gap_s=0.0)
-    useful = [decision for decision, error in zip(every.decisions, every.expected_error, strict=True) if error < 1]
-    cost_model = catalogue_for_any_machines(every.restrict(useful) if useful else every)
+    chosen = scenario or load_scenario(SCENARIO)
+    cost_model = general_cost_model(profile, chosen)
     shape, arrays = generalist_start(cost_model)
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     manifest = BundleManifest(
@@ -44,6 +41,13 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
         provenance=Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at),
     )
     return pack_bundle(Bundle(manifest=manifest, arrays=dict(arrays)))
+
+
+def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
+    """The cost model of a reference profile, with a catalogue for any machines."""
+    every = msgspec.structs.replace(build_cost_model(profile, within_profile(scenario, profile)), link_ranges=(), shortest_gap_s=0.0)
+    useful = [decision for decision, error in zip(every.decisions, every.expected_error, strict=True) if error < 1]
+    return catalogue_for_any_machines(every.restrict(useful) if useful else every)
 
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.messages import TIERS, NodeTelemetry, Speed, Tier
-from drlctl.runtime.profiling.profile import Cores
+from drlctl.runtime.profiling.profile import Cores, Profile, slowed_times
 
 MAX_CORES = 1024
 
@@ -34,6 +34,26 @@ class TierSpeed(NamedTuple):
 def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
     """The speeds of the nodes for this version of a model.  Until a node has measured it, its speed for another one stands in."""
     return {node.tier: TierSpeed(node.speeds.get(version) or next(iter(node.speeds.values())), node.cores) for node in nodes if node.speeds}
+
+
+def profile_at_speeds(reference: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
+    """A reference profile (runtime/profiling/reference.py) with these speeds.  Other tiers keep the reference times."""
+    every = {tier: speeds.get(tier, TierSpeed(Speed())) for tier in TIERS}
+    decoding: dict[str, float] = {tier: one.speed.decoding for tier, one in every.items()}
+    variants = {}
+    for name, info in reference.variants.items():
+        stages: dict[str, float] = {tier: one.speed.of(name) for tier, one in every.items()}
+        variants[name] = replace(
+            info.slowed(decoding), stage_s=slowed_times(info.stage_s, stages), head_s=slowed_times(info.head_s, stages)
+        )
+    full = variants[reference.full_variant]
+    return replace(
+        reference,
+        variants=variants,
+        files=reference.files and reference.files.slowed(decoding),
+        machines={tier: replace(reference.machines[tier], full_model_s=full.whole_s(tier), cores=one.cores) for tier, one in every.items()},
+        speeds=tuple(one.speed for one in every.values()),
+    )
 
 
 def at_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:

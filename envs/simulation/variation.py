@@ -57,7 +57,7 @@ def background_job_s(scenario: Scenario, profile: Profile) -> float:
 def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
     """Background requests with the scenario's bursts that take this share of the edge's time; unchanged if the edge cannot run them."""
     before = scenario.background
-    job_s = background_job_s(scenario, profile)
+    job_s = background_job_s(scenario, profile) * profile.cores(scenario.topology, "edge").load_factor
     if not job_s:
         return before
     shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)

@@ -18,7 +18,7 @@ import numpy as np
 from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Speed
-from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
+from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN
 
 MEASURING_S, MOST_RUNS = 0.2, 10
 """A variant runs until one of the two is reached.  A quota of processor time shows only in runs longer than its period, usually 0.1 s."""
@@ -43,7 +43,7 @@ def measure_speed(engine: Engine, stopping: threading.Event) -> Speed:
     """Run each variant in full, with one thread and with all.  Ends early once `stopping` is set.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
-    for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant):
+    for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
         single[variant] = alone[variant] = _slowdown(engine, variant, stopping)
         if (threaded := engine.threaded(variant)) is not None:
             alone[variant] = min(single[variant], _slowdown(threaded, variant, stopping))

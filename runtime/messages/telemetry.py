@@ -8,6 +8,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tier, Version
 
+MAX_MEASURED_VARIANTS = 16
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""
@@ -16,7 +17,7 @@ Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 class Speed(msgspec.Struct, frozen=True, array_like=True):
     """The speed of a node for one version of a model, for a request that is alone there.  The default is the reference."""
 
-    slowdowns: tuple[tuple[Name, Slowdown], ...] = ()
+    slowdowns: Annotated[tuple[tuple[Name, Slowdown], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
     """(variant, slowdown of its stages) for each variant that was measured, the full model first."""
     decoding: Slowdown = 1.0
     """Slowdown of decoding picture files, which a GPU does not help with."""

@@ -332,6 +332,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Number of the table's blocks before each cut 0..S."""
     speeds: tuple[Speed, Speed, Speed] | None = None
     """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: measured."""
+    has_cloud: bool = True
+    """False for a system of device and edge.  Its simulated device never reaches a cloud."""
 
     def slowed(self, factors: Factors) -> Profile:
         """The same with every computation on a tier, and its machine, slower by the tier's factor."""

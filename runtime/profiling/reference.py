@@ -60,7 +60,9 @@ def manifest_profile(manifest: Manifest) -> Profile:
     files = None
     if pictures is not None:
         decode_s = (pictures.decode_s, pictures.decode_s_per_byte)
-        files = FileProfile(num_bytes=dict.fromkeys(SPLITS, (USUAL_FILE_BYTES,)), decode_s=dict.fromkeys(TIERS, decode_s))
+        files = FileProfile(
+            num_bytes=dict.fromkeys(SPLITS, (USUAL_FILE_BYTES,) * NUM_UNKNOWN_ANSWERS), decode_s=dict.fromkeys(TIERS, decode_s)
+        )
     return Profile(
         model=manifest.model,
         model_version=manifest.version,

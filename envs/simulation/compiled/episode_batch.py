@@ -26,6 +26,7 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec, Trends
+from drlctl.runtime.node.device.observer import UNKNOWN_LINK, UNKNOWN_NODE
 from drlctl.runtime.protocol.reports.trends import next_trends
 
 FIRST_SIZE = 16
@@ -95,6 +96,8 @@ class EpisodeBatch:
         raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
         of_job = np.empty((2, self.num_envs))
         compiled_loop().observe_all(self.worlds, setup.more_bytes[examples], raw.matrix, of_job)
+        if not setup.profile.has_cloud:
+            _hide_cloud(raw)
         gap_s = self.at_s - self._arrival_s[self.index - 1] if self.index else setup.constants.deadline_s
         self._trends = next_trends(self._trends, gap_s, raw.uplink_rate_bytes_per_s, raw.edge_backlog_s, raw.neighbours_load)
         raw.matrix[TREND_ROWS] = np.broadcast_arrays(*trend_rows(self._trends)) if self.index == 0 else trend_rows(self._trends)
@@ -164,3 +167,12 @@ class EpisodeBatch:
 def _copied(records: np.ndarray) -> np.ndarray:
     """A copy as bytes, because numpy copies records field by field."""
     return records.view(np.uint8).copy().view(records.dtype)
+
+
+def _hide_cloud(raw: RawState) -> None:
+    """Make the observations those of a device whose edge has no node above."""
+    raw.cloud_reachable = 0.0
+    raw.cloud_age_s = UNKNOWN_NODE.age_s
+    raw.wan_rate_bytes_per_s = UNKNOWN_LINK.rate_bytes_per_s
+    raw.wan_delay_s = UNKNOWN_LINK.delay_s
+    raw.wan_age_s = UNKNOWN_LINK.age_s

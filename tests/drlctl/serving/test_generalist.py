@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from functools import cache
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decided, DeviceReport, NodeTelemetry, Pong, Speed, Tier, Work
+from drlctl.runtime.messages import Breakdown, Decided, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.events import Tick
+from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.device_policy import BundleOnDevice
 from drlctl.serving.generalist import generalist_for
 from tests.envs.profiles import make_observation
-from tests.runtime.protocol_helpers import make_device, received, runs, sent, submit, tiny_manifest
+from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest
 
 MANIFEST: Manifest = tiny_manifest()
 """It takes 31 ms on the host that built it."""
@@ -87,6 +89,23 @@ def test_a_slow_device_expects_its_backlog_before_it_has_computed() -> None:
     device = started(20.0, upstream=False)
     device.handle(submit(1, 0.72, deadline_s=2.0))
     assert device.node.telemetry(0.72)[0].backlog_s == pytest.approx(20 * 0.031)
+
+
+@pytest.mark.parametrize(("reported", "beyond"), [(5.0, set()), (1.0, {"edge"})])
+def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: float, beyond: set[str]) -> None:
+    """From the start it takes five times as long as at first.  Its report changes three seconds later, or never."""
+    watch = BundleOnDevice(bundle()).fallback
+    observation = replace(make_observation(deadline_s=2.0), model=MANIFEST.model)
+    parts = Breakdown(compute_s=(0.0, 5 * 0.031, 0.0))
+    outcome = Outcome(request_id=1, status="ok", decision=decision((0, 3)), exit=1, latency_s=0.9, deadline_s=2.0, breakdown=parts)
+    ended, origins = (ended_of(1, outcome),), (DecisionOrigin(observation=observation, reason="policy"),)
+    seen: set[str] = set()
+    for at_s in np.arange(0, 12, 0.25).tolist():
+        edge = NodeTelemetry(tier="edge", speeds=speeds(reported if at_s >= 3 else 1.0))
+        nodes = (NodeTelemetry(tier="device", speeds=speeds(20.0)), edge)
+        watch.read(DeviceReport(name="a", emulated=False, nodes=nodes, links=observation.links, ended=ended, origins=origins), at_s)
+        seen |= watch.beyond
+    assert seen == beyond
 
 
 @pytest.mark.parametrize(("own", "version", "cuts"), [(20.0, MANIFEST.version, (0, 3)), (20.0, "before", (0, 3)), (0.05, "", (3, 3))])
