@@ -45,7 +45,7 @@ async function drawPicture(file, objects) {
   Object.assign(canvas, { width: picture.width * scale, height: picture.height * scale });
   const pen = Object.assign(canvas.getContext("2d"), { strokeStyle: "#e69f00", lineWidth: 4, font: "bold 24px system-ui" });
   pen.drawImage(picture, 0, 0, canvas.width, canvas.height);
-  for (const { name, corners } of objects) {
+  for (const { name, corners } of [...objects].reverse()) {  // the most likely on top
     const [x1, y1, x2, y2] = corners.map((each) => each * scale);
     pen.strokeRect(x1, y1, x2 - x1, y2 - y1);
     pen.fillStyle = pen.strokeStyle;
@@ -57,6 +57,7 @@ async function drawPicture(file, objects) {
 
 function describe(answer) {
   const found = [...answer.classes, ...answer.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
+  if (answer.objects.length > SHOWN_OBJECTS) found.push(html("p", "soft", `And ${answer.objects.length - SHOWN_OBJECTS} more.`));
   const outputs = (answer.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
   const shown = found.length || outputs.length ? [...found, ...outputs] : [html("p", "", "Nothing was found.")];
   return [html("div", "", shown), html("div", "", decisionText(answer), answer.notes.map((note) => html("p", "soft", `Note: ${note}.`)))];
