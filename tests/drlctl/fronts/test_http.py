@@ -29,7 +29,7 @@ from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.inference_protocol import DATATYPES
 from drlctl.runtime.keys.keyring import make_keys, read_token
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.serving.http_server import MAX_CONNECTIONS
+from drlctl.serving import http_server
 from drlctl.serving.http_status import PagesConfig
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.processes import ENVIRONMENT, until
@@ -178,7 +178,7 @@ def test_an_offer_of_http_2_is_ignored(front: str) -> None:
 
 
 @pytest.mark.parametrize("ends_with", ["idle connections", "the server"])
-def test_a_request_under_way_gets_a_response(device: str, ends_with: str) -> None:
+def test_a_request_under_way_gets_a_response(device: str, ends_with: str, monkeypatch: pytest.MonkeyPatch) -> None:
     body = json.dumps(GOOD).encode()
     with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as running, contextlib.ExitStack() as stack:
         running.open(device, ["net"])
@@ -192,7 +192,8 @@ def test_a_request_under_way_gets_a_response(device: str, ends_with: str) -> Non
             running.close()
             assert client.recv(100).startswith(b"HTTP/1.1 503")
             return
-        first, *_ = (stack.enter_context(socket.create_connection(place, LIMIT_S)) for _ in range(MAX_CONNECTIONS))
+        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)  # more would overflow the kernel's queue, and wait for a second
+        first, *_ = (stack.enter_context(socket.create_connection(place, LIMIT_S)) for _ in range(http_server.MAX_CONNECTIONS))
         assert first.recv(1) == b""
         client.sendall(body)
         assert client.recv(100).startswith(b"HTTP/1.1 200")
@@ -268,18 +269,41 @@ def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Pat
     assert node.returncode == 0
 
 
-@contextlib.contextmanager
-def with_controller(folder: Path) -> Iterator[Any]:
+def test_an_applications_model_is_not_emulated(digits_model: Path, tmp_path: Path) -> None:
+    with up("--model=digits-cnn", tmp_path / "running.json") as running:
+        answer = curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer?deadline_s=30")
+    assert (running.ready["scenario"], answer["answer"], answer["parameters"]["emulated"]) == ("local", "7", False)
+
+
+@pytest.fixture(scope="module")
+def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """`drlctl up` for digits, with a profile by which the device is much slower than the edge."""
+    folder = tmp_path_factory.mktemp("up")
     (folder / "real.toml").write_text(SCENARIO)
     save_profile(make_profile(load_scenario(folder / "real.toml")), folder / "profile.json")
-    with up(folder / "real.toml", folder / "running.json", "--profile", str(folder / "profile.json"), "--max-drift", "inf") as running:
-        yield running
+    with up(folder / "real.toml", folder / "running.json", "--profile", str(folder / "profile.json"), "--max-drift", "inf") as system:
+        yield system
 
 
-def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model: Path, tmp_path: Path, triton: Any) -> None:
+def test_the_live_page_answers_a_picture_and_another_page_cannot(running: Any, front: str, browser: Any) -> None:  # noqa: F811
+    page = browser.new_page()
+    page.goto(running.ready["page"])
+    page.set_input_files("#try input", SEVEN)
+    page.wait_for_selector("#answer .share")
+    assert page.inner_text("#answer .share span") == "7"
+    assert "Computed on" in page.inner_text("#answer")
+    page.wait_for_selector("#requests button")
+    page.goto(f"http://{front}/livez")
+    with page.expect_response("**/infer") as refused:
+        page.evaluate(
+            "url => fetch(url, {method: 'POST', mode: 'no-cors', body: 'a'})", f"{running.ready['page']}/v2/models/digits-cnn/infer"
+        )
+    assert refused.value.status == 403
+
+
+def test_answers_go_on_while_the_edge_and_the_controller_are_killed(running: Any, triton: Any) -> None:
     file = triton.InferInput("image", [1], "BYTES").set_data_from_numpy(np.array([SEVEN.read_bytes()], object))
-    with with_controller(tmp_path) as running, triton.InferenceServerClient(urlsplit(running.ready["page"]).netloc) as client:
+    with triton.InferenceServerClient(urlsplit(running.ready["page"]).netloc) as client:
 
         def is_on_device() -> bool:
             result = client.infer("digits-cnn", [file], timeout=int(LIMIT_S * 1e6))
@@ -289,7 +313,8 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model
         until(lambda: not is_on_device(), LIMIT_S)
         launcher = psutil.Process(running.process.pid)
         (controller,) = (child for child in launcher.children() if "serve" in child.cmdline())
-        for process in (psutil.Process(running.ready["pids"]["edge"]), controller):
+        (edge,) = (child for child in launcher.children() if any(word.endswith("edge.json") for word in child.cmdline()))
+        for process in (edge, controller):
             process.send_signal(signal.SIGKILL)
         until(is_on_device, LIMIT_S)
         until(lambda: not is_on_device(), LIMIT_S)
@@ -297,31 +322,8 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(digits_model
         until(lambda: "decisions" in ask_if_json(running.ready["page"], "/status"), LIMIT_S)
 
 
-def test_an_applications_model_is_not_emulated(digits_model: Path, tmp_path: Path) -> None:
-    with up("--model=digits-cnn", tmp_path / "running.json") as running:
-        answer = curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer?deadline_s=30")
-    assert (running.ready["scenario"], answer["answer"], answer["parameters"]["emulated"]) == ("local", "7", False)
-
-
 def ask_if_json(address: str, path: str) -> Any:
     """The JSON of a page; empty while the page is a text."""
     with contextlib.suppress(json.JSONDecodeError):
         return ask(urlsplit(address).netloc, path)[1]
     return {}
-
-
-def test_the_live_page_answers_a_picture_and_another_page_cannot(digits_model: Path, tmp_path: Path, front: str, browser: Any) -> None:  # noqa: F811
-    with with_controller(tmp_path) as running:
-        page = browser.new_page()
-        page.goto(running.ready["page"])
-        page.set_input_files("#try input", SEVEN)
-        page.wait_for_selector("#answer .share")
-        assert page.inner_text("#answer .share span") == "7"
-        assert "Computed on" in page.inner_text("#answer")
-        page.wait_for_selector("#requests button")
-        page.goto(f"http://{front}/livez")
-        with page.expect_response("**/infer") as refused:
-            page.evaluate(
-                "url => fetch(url, {method: 'POST', mode: 'no-cors', body: 'a'})", f"{running.ready['page']}/v2/models/digits-cnn/infer"
-            )
-        assert refused.value.status == 403
