@@ -24,7 +24,9 @@ from drlctl.commands import (
     move,
     node,
     profile,
+    release,
     report,
+    rollback,
     serve,
     status,
     study,
@@ -39,7 +41,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, adapt, fit),
-    "Deploy": (up, node, serve, infer, frigate, status, move, keys),
+    "Deploy": (up, node, serve, infer, frigate, status, release, rollback, move, keys),
     "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }

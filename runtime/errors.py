@@ -84,6 +84,10 @@ class InvalidBundle(InvalidInput):
     """A policy bundle that is corrupt, incomplete, or for another catalogue."""
 
 
+class InvalidRelease(InvalidInput):
+    """A release is damaged, not trusted, or does not fit the site."""
+
+
 class InvalidPredictor(InvalidInput):
     """A predictor file that is corrupt, or for other features."""
 

@@ -5,6 +5,9 @@ The device's host is a process of its own, which runs this module.
 
 from __future__ import annotations
 
+from drlctl.runtime.artifacts.store import ArtifactStore
+from drlctl.runtime.keys.identity import split_address
+
 import itertools
 import signal
 import subprocess
@@ -72,7 +75,9 @@ def far_controller(site: Site, _: Path) -> None:
         assert_by_policy(outcomes)
         numbers = itertools.count()
         until(lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes), LIMIT_S)
-        until(lambda: any(second in path.read_text() for path in site.work.glob("device/cache/policies/of-*/source.json")), LIMIT_S)
+        kept = ArtifactStore(site.work / "device/cache/fetched", 0)
+        name = f"device release of {split_address(site.address('controller'))[1]}"
+        until(lambda: b'"number":2' in (kept.read(kept.named(name)) or b""), LIMIT_S)
     site.network.set_link(20, loss=1.0)
     site.start_node("device", *options)
     with site.client() as device:

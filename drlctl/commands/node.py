@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Literal
-from urllib.parse import quote
 
 import typer
 
@@ -64,10 +63,14 @@ def command(
     ] = None,
     controller: Annotated[
         str,
-        typer.Option(
-            help="Device only: address of `drlctl serve`, from which it gets its policy, and to which it reports [default: none]."
-        ),
+        typer.Option(help="Address of `drlctl serve`, whose releases it follows, and to which it reports [default: none]."),
     ] = "",
+    released: Annotated[
+        bool,
+        typer.Option(
+            "--released", help="Take the models from the releases of --controller; an edge or a cloud without models does so anyway."
+        ),
+    ] = False,
     bundle: Annotated[
         Path | None,
         typer.Option(
@@ -136,7 +139,6 @@ def command(
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
-    from drlctl.runtime.files import cache_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.node.config import NodeConfig
     from drlctl.runtime.training.access import TrainingAccess
@@ -148,6 +150,8 @@ def command(
         if tier != "device":
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
+    if released and (not controller or model_dir or model):
+        raise typer.BadParameter("give it with --controller, and without --model-dir and --model", param_hint="--released")
     pages = pages_config(http, certificate, keys, insecure, listen) if http else None
     chosen = load_scenario(scenario or ("congested" if emulate else "local"), allow_network or (), settings=settings)
     given = NodeConfig(
@@ -161,7 +165,6 @@ def command(
         neighbours=tuple(neighbour or ()),
         controller=controller,
         bundle=str(bundle or ""),
-        policy_dir=str(cache_dir() / "policies" / f"of-{quote(name or tier, safe='')}") if controller else "",
         cost_model=str(cost_model or ""),
         model_dirs=tuple(map(str, model_dir or ())),
         models=tuple(model or ()),
@@ -171,7 +174,9 @@ def command(
         insecure=insecure,
         grace_s=grace,
     )
-    config = in_scenario(given, chosen, emulate=emulate, providers=tuple(provider or ()))
+    config = in_scenario(
+        given, chosen, emulate=emulate, providers=tuple(provider or ()), released=released or bool(controller and tier != "device")
+    )
     configure(verbose=verbose)
     make_front = None
     if pages is not None and tier == "device":

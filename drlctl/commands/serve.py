@@ -14,11 +14,14 @@ from drlctl.console.output import print_line
 
 def command(
     bundle: Annotated[
-        Path,
+        Path | None,
         typer.Argument(
             help="Trained policy, as `drlctl train` writes it; with --policy also a cost model.", autocompletion=complete_bundle
         ),
-    ],
+    ] = None,
+    site: Annotated[
+        Path | None, typer.Option(help="Folder of a site, whose releases and keys take the place of BUNDLE [default: none].")
+    ] = None,
     policy: OwnPolicyOption = "",
     listen: Annotated[
         str, typer.Option(help="Address for devices: tcp://HOST:PORT or ipc://PATH; port * is a free one.")
@@ -41,7 +44,7 @@ def command(
     exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log reloads and signals to stderr.")] = False,
 ) -> None:
-    """Serve a trained policy, or one of your own, to devices.
+    """Serve a trained policy, one of your own, or a site's releases.
 
     Devices get a bundle and decide with it themselves.  For a policy of your own, they ask for each decision.
 
@@ -55,9 +58,12 @@ def command(
     configure(verbose=verbose)
     config = DaemonConfig(
         bundle=bundle,
+        site=site,
         listen=listen,
         http=http,
-        keys=find_keys(keys, insecure, listen, *([f"http://{http}"] if http else [])),
+        keys=site / "keys"
+        if site is not None and keys is None
+        else find_keys(keys, insecure, listen, *([f"http://{http}"] if http else [])),
         older=older,
         certificate=certificate,
         insecure=insecure,

@@ -24,8 +24,9 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.messages import Decided, Observation, PolicyRef, Reason, Refused
+from drlctl.runtime.messages import Decided, Observation, Reason, Refused, ReleaseRef
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.serving.drift import DriftWatch
 
@@ -66,17 +67,20 @@ class LoadedPolicy(NamedTuple):
     """None for a policy of the user's own."""
     policy: Policy
     rule: Policy
+    stored: StoredRelease | None = None
+    """Its release; None outside of a controller, and for a policy of the user's own."""
 
     @property
     def digest(self) -> str:
         """Digest of the bundle; empty without one."""
         return self.bundle.manifest.digest if self.bundle is not None else ""
 
-    def ref(self, max_drift: float) -> PolicyRef | None:
-        """Its digest and its limit, as a Rollout names them; None for a policy without a saved bundle."""
-        if self.bundle is None or self.bundle.files is None:
+    def ref(self, max_drift: float) -> ReleaseRef | None:
+        """Its release and its limit, as a Rollout names them; None without a release."""
+        if self.stored is None:
             return None
-        return PolicyRef(digest=self.digest, max_drift=min(max_drift, LARGEST))
+        release, file = self.stored
+        return ReleaseRef(number=release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=min(max_drift, LARGEST))
 
     def check_successor(self, other: LoadedPolicy) -> None:
         """Raise InvalidBundle unless `other` may replace this policy.
@@ -111,9 +115,9 @@ def check_refitted(before: CostModel, after: CostModel) -> None:
         raise InvalidBundle(f"a learner's bundle must have the rates of both links, and no time above {MAX_SECONDS:g} s")
 
 
-def prepare(bundle: Bundle) -> LoadedPolicy:
-    """Make a bundle ready."""
-    return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, bundle)
+def prepare(bundle: Bundle, stored: StoredRelease | None = None) -> LoadedPolicy:
+    """Make a bundle ready.  `stored`: its release."""
+    return prepare_policy(BundlePolicy(bundle), bundle.manifest.cost_model, bundle)._replace(stored=stored)
 
 
 def prepare_policy(policy: Policy, cost_model: CostModel, bundle: Bundle | None = None) -> LoadedPolicy:

@@ -147,7 +147,8 @@ class DriftWatch:
                 self._samples[part].add(link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
         self._read_load(report, at_s)
         for ended in report.ended:
-            if ended.request_id in origins and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
+            is_own = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
+            if is_own and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
                 for part, times in self._comparison.times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s

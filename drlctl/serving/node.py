@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -17,8 +17,7 @@ from drlctl.console.exit_codes import report
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
-from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.keys.keyring import Keyring, keys_dir
+from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
@@ -38,7 +37,7 @@ class Front(Protocol):
 
     address: str
 
-    def open(self, device: str, models: Sequence[str], local: LocalLink, keys: Path | None) -> None:
+    def open(self, device: str, models: Collection[str], local: LocalLink, keys: Path | None) -> None:
         """The device listens at this address now."""
 
     def close(self) -> None:
@@ -78,12 +77,8 @@ def serve(
 
 
 def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> DeviceBundles:
-    """A device that has keys towards its controller checks signatures, even if it listens without keys."""
-    folder, bundle, keys = (Path(path) if path else None for path in (config.policy_dir, config.bundle, config.keys))
-    if keys is None and split_address(config.controller)[1]:
-        keys = keys_dir()
-    needs_generalist = (config.above or config.discover) and not config.cost_model
-    return DeviceBundles(config.controller, folder, bundle, keys, scenario if needs_generalist else None)
+    needs_generalist = (config.above or config.discover) and not config.cost_model and not config.takes_released_models
+    return DeviceBundles(Path(config.bundle) if config.bundle else None, config.signers_dir, scenario if needs_generalist else None)
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

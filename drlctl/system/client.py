@@ -23,11 +23,13 @@ from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.system.answers import Answer
 from drlctl.system.request_inputs import Data, takes_drawing
-from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, checked, prepare
+from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, check_version, checked
 
 BATCH_IN_FLIGHT = 4
 """Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
 QUICK_BYTES = 1 << 18
+MAX_REPEATS = 2
+"""How often a request is prepared again because the device no longer has its version of the model."""
 """AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 
 
@@ -42,9 +44,15 @@ class Client:
     def __init__(self, address: str = "", state: str | Path | None = None, insecure: bool = False, keys: str | Path | None = None) -> None:
         self._submitter = Submitter(address, state, insecure, keys)
 
-    def describe(self, model: str = "") -> Manifest:
-        """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost."""
-        return self._submitter.model({"model": model}).result().manifest
+    def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
+        """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
+
+        `version`: that of a recent answer; by default that of the next request.
+        `fresh`: ask the device.  A client without requests does not hear of a new release.
+        """
+        manifest = self._submitter.model({"model": model, "version": version}, fresh=fresh).result().manifest
+        check_version(manifest, version)
+        return manifest
 
     def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
         """Send a request and wait for the answer.
@@ -73,14 +81,18 @@ class Client:
 
     def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Answer]:
         """Send a request, and return a function that waits for its answer."""
-        request = prepare(data, options, self._submitter.model(options).result(), time.perf_counter())
-        sending = self._submitter.send(request)
+        submitter = self._submitter
+        first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
+        sending = submitter.send(first)
 
         def wait() -> Answer:
+            request = first
             reply = sending.result()
-            if _is_refused(reply) and request.is_outdated(model := self._submitter.model(options).result()):
-                again = prepare(data, options, model, request.began_at_s)
-                return again.read(self._submitter.send(again).result())
+            for _ in range(MAX_REPEATS):
+                if (newer := submitter.follow(options, reply[0])) is None or not _is_refused(reply):
+                    break
+                request = submitter.prepare(data, options, newer.result(), first.began_at_s)
+                reply = submitter.send(request).result()
             return request.read(reply)
 
         return wait
@@ -95,10 +107,10 @@ class Client:
         options = checked(options)
         model = self._submitter.model(options).result()
         options |= {"deadline_s": options.get("deadline_s") or model.deadline_s, "fresh": True}
-        request = prepare(data, options, model, 0.0).without_outputs()
+        request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
         ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
         due_s = time.perf_counter()
-        num_sent = num_ended = 0
+        num_sent = num_ended = num_repeats = 0
         while num_ended < count:
             try:
                 reply = ended.get(timeout=max(0.0, due_s - time.perf_counter()) if num_sent < count else None)
@@ -107,8 +119,18 @@ class Client:
                 num_sent += 1
                 due_s += random.expovariate(rate_per_s)
             else:
-                num_ended += 1
-                yield reply.result()[0]
+                newer = self._submitter.follow(options, reply.result()[0])
+                if newer is not None and _is_refused(reply.result()) and num_repeats < MAX_REPEATS:
+                    newer.result()
+                    num_repeats += 1
+                    num_sent -= 1
+                else:
+                    num_repeats *= _is_refused(reply.result())
+                    num_ended += 1
+                    yield reply.result()[0]
+            if (asking := self._submitter.model(options)).done() and asking.result() is not model:
+                model = asking.result()
+                request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
 
     def close(self) -> None:
         """Close the connection.  Requests that are under way raise PeerLost."""
@@ -132,12 +154,14 @@ class AsyncClient:
         """Whether the device is reached now."""
         return self._submitter.is_connected
 
-    async def describe(self, model: str = "") -> Manifest:
+    async def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """As `Client.describe`."""
-        return (await self._model({"model": model})).manifest
+        manifest = (await self._model({"model": model, "version": version}, fresh=fresh)).manifest
+        check_version(manifest, version)
+        return manifest
 
-    async def _model(self, options: RequestOptions) -> ServedModel:
-        asking = self._submitter.model(options)
+    async def _model(self, options: RequestOptions, *, fresh: bool = False) -> ServedModel:
+        asking = self._submitter.model(options, fresh=fresh)
         return asking.result() if asking.done() else await asyncio.wrap_future(asking)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
@@ -161,16 +185,21 @@ class AsyncClient:
     async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
         model = await self._model(options)
-        preparing = partial(prepare, data, options, model, time.perf_counter())
+        preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
         is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
-        request = preparing() if is_quick else await asyncio.to_thread(preparing)
-        sending = self._submitter.send(request)
+        first = preparing() if is_quick else await asyncio.to_thread(preparing)
+        sending = self._submitter.send(first)
 
         async def wait() -> Answer:
+            request = first
             reply = await asyncio.wrap_future(sending)
-            if _is_refused(reply) and request.is_outdated(model := await self._model(options)):
-                again = await asyncio.to_thread(prepare, data, options, model, request.began_at_s)
-                return again.read(await asyncio.wrap_future(self._submitter.send(again)))
+            for _ in range(MAX_REPEATS):
+                if (newer := self._submitter.follow(options, reply[0])) is None or not _is_refused(reply):
+                    break
+                request = await asyncio.to_thread(
+                    self._submitter.prepare, data, options, await asyncio.wrap_future(newer), first.began_at_s
+                )
+                reply = await asyncio.wrap_future(self._submitter.send(request))
             return request.read(reply)
 
         return wait
@@ -197,7 +226,7 @@ def _is_small_jpeg(data: Data) -> bool:
 
 
 def _is_refused(reply: Reply) -> bool:
-    """Whether the device did not take the input.  One reason is that it has restarted with another version of the model."""
+    """Whether the device did not take the input.  One reason is that it has another version of the model by now."""
     return reply[0].status == "bad_input"
 
 

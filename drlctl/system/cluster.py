@@ -36,17 +36,19 @@ def without_emulation(topology: Topology) -> Topology:
     return msgspec.structs.replace(topology, **real, **links)
 
 
-def in_scenario(node: NodeConfig, scenario: Scenario, *, emulate: bool = False, providers: tuple[str, ...] = ()) -> NodeConfig:
+def in_scenario(
+    node: NodeConfig, scenario: Scenario, *, emulate: bool = False, providers: tuple[str, ...] = (), released: bool = False
+) -> NodeConfig:
     """A node's configuration with the scenario's topology and privacy limits.
 
-    A node without models of its own gets those of the scenario, which are built if needed.
+    A node without models of its own gets those of the scenario, which are built if needed; with `released`, those of its controller.
     `providers` replace the execution providers of the node's tier.
     """
     topology = scenario.topology if emulate else without_emulation(scenario.topology)
     if providers:
         own = msgspec.structs.replace(topology.tier(node.tier), providers=providers)
         topology = msgspec.structs.replace(topology, **{node.tier: own})
-    folders = node.model_dirs if node.model_dirs or node.models else tuple(map(str, ensure_models(scenario.models)))
+    folders = node.model_dirs if node.model_dirs or node.models or released else tuple(map(str, ensure_models(scenario.models)))
     if topology.tier(node.tier).difficulty and folders:
         ensure_difficulty(Path(folders[0]))
     return msgspec.structs.replace(

@@ -112,7 +112,7 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     ]
     return SystemStatus(
         processes=named,
-        problems=(*down, *upgrades, *lost, *_other_versions(named), *stopping, *refused, *_troubles(named), *_drifts(named)),
+        problems=(*down, *upgrades, *lost, *_other_versions(named), *stopping, *refused, *_unloaded(named), *_troubles(named), *_drifts(named)),
     )
 
 
@@ -123,12 +123,12 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
         if not isinstance(report, StatusReport) or not report.telemetry:
             continue
         own = report.telemetry[0].versions
-        peers = [(f"the {node.tier}", node.versions) for node in report.telemetry[1:]]
-        peers += [("a neighbour", node.versions) for node in report.neighbours]
-        peers += [(f"the edge {edge.name!r}", edge.versions) for edge in report.edges if edge.state != "in use"]
-        for peer, versions in peers:
+        peers = [(f"the {node.tier}", node.versions, node.other_versions) for node in report.telemetry[1:]]
+        peers += [("a neighbour", node.versions, node.other_versions) for node in report.neighbours]
+        peers += [(f"the edge {edge.name!r}", edge.versions, ()) for edge in report.edges if edge.state not in ("in use", "ready")]
+        for peer, versions, others in peers:
             for model, version in own.items():
-                if versions.get(model, version) != version:
+                if versions.get(model, version) != version and version not in others:
                     yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
         for controller in controllers if report.tier == "device" else ():
             version = own.get(controller.model, "")
@@ -137,6 +137,17 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
                     f"the controller decides for version {controller.model_version} of {controller.model}, but {name} has {version};"
                     " give it a bundle that was trained for this version"
                 )
+
+
+def _unloaded(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """A line for each server, and each device that is starting, that cannot load a release.  `_troubles` has the other devices."""
+    errors: dict[str, str] = {}
+    for name, report in processes.items():
+        if isinstance(report, ControllerReport):
+            errors |= {node.name: node.release.error for node in report.rollout.nodes if node.name not in report.troubles}
+        elif isinstance(report, StatusReport) and report.tier != "device":
+            errors[name] = report.release.error
+    return [f"{name} cannot load a release: {error}" for name, error in errors.items() if error]
 
 
 def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:

@@ -10,7 +10,7 @@ from typing import TextIO
 from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, StatusReport
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, RolloutView, StatusReport
 from drlctl.system.status import Silent, SystemStatus
 
 SHOWN_DECISIONS = 8
@@ -36,6 +36,10 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     if decisions := [one for device in devices for one in device.decisions]:
         _print_text([""], file)
         print_grid(_decisions(decisions), file)
+    for report in status.processes.values():
+        if isinstance(report, ControllerReport) and report.rollout.nodes:
+            _print_text([""], file)
+            print_grid(_holdings(report.rollout), file)
     _print_text(["", *_controllers(status)], file)
 
 
@@ -160,6 +164,17 @@ def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
     return Grid(header=("computed on", "variant", "exit", "decided by", "share", "failed"), rows=tuple(rows))
 
 
+def _holdings(rollout: RolloutView) -> Grid:
+    """The releases of the nodes that report to a controller."""
+    rows: list[tuple[str, ...]] = []
+    for node in rollout.nodes:
+        others = ", ".join(str(number) for number in node.release.held if number != node.release.present)
+        rows.append((node.name, node.tier, str(node.release.present or "none"), others or "-"))
+    if rest := rollout.num_nodes - len(rows):
+        rows.append((f"{rest} others", "", "", ""))
+    return Grid(header=("node", "tier", "runs release", "also holds"), rows=tuple(rows))
+
+
 def _controllers(status: SystemStatus) -> list[str]:
     """The bundles with which devices decide, then the controller with its bundle and its counts."""
     policies = {name: node.policy.digest for name, node in status.nodes.items() if node.policy is not None}
@@ -168,9 +183,11 @@ def _controllers(status: SystemStatus) -> list[str]:
         if isinstance(report, ControllerReport):
             digest = f" ({report.digest[:SHOWN_DIGITS]})" if report.digest else ""
             lines.append(f"{name}  serves {report.bundle}{digest} for {report.model}")
+            if report.rollout.present:
+                lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
             lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
             lines += [f"{name}  its own answers: {_counts(report.answers)}"] if report.answers else []
-            lines += [f"{name}  {text}" for text in (report.learning, report.page and f"live page: {report.page}") if text]
+            lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]
     if "controller" not in status.processes:
         lines.append("controller  none was asked; `decided by` shows who decides")
     return lines

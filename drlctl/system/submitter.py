@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import weakref
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,7 +20,7 @@ from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
-from drlctl.runtime.messages import MAX_FILE_BYTES, Submit
+from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
@@ -31,6 +33,10 @@ from drlctl.system.state import find_running, state_path
 
 DEADLINE_S = 2.0
 """Default deadline of a request, unless the scenario allows more time."""
+NUM_VERSIONS = 8
+"""Descriptions of versions that a client keeps."""
+ASK_AGAIN_S = 1.0
+"""Shortest time between two questions whether the device has another version by now, if no outcome has said so."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -38,6 +44,8 @@ class RequestOptions(TypedDict, total=False):
 
     model: str
     """One of the device's models; by default the one that was its first when the client connected."""
+    version: str
+    """Fail unless this version of the model answers; by default the client follows the device's releases."""
     deadline_s: Positive | None
     """Time from the call until the device has the answer; by default 2 s, or that of the running scenario if it is longer."""
     stream: str
@@ -80,10 +88,6 @@ class PreparedRequest(NamedTuple):
     began_at_s: float
     """Start of its deadline, by `perf_counter`."""
 
-    def is_outdated(self, present: ServedModel) -> bool:
-        """Whether it was prepared for another version of the model."""
-        return self.submit.version != present.manifest.version
-
     def without_outputs(self) -> PreparedRequest:
         """The same request, but the device does not send the model's outputs back."""
         return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
@@ -104,7 +108,7 @@ def checked(options: RequestOptions) -> RequestOptions:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
 
 
-def prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
     """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
@@ -140,6 +144,9 @@ class Submitter:
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
         """By the name that callers give."""
+        self._versions: dict[str, ServedModel] = {}
+        """The latest descriptions, by version.  It is replaced as a whole."""
+        self._asked_at_s = 0.0
         self._asking: dict[str, Future[ServedModel]] = {}
         self._connection: Multiplexer | None = None
         self.local: LocalLink | None = None
@@ -148,22 +155,64 @@ class Submitter:
         self._pid = 0
         self._is_closed = False
 
-    def model(self, options: RequestOptions) -> Future[ServedModel]:
+    def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
         """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
 
+        `fresh`: ask again, unless that was done within ASK_AGAIN_S.  So it does for a version that it does not know.
         The future's errors are PeerLost, UnknownModel, NotAllowed, InvalidConfig for an address that cannot be used, and InvalidInput
         for a node that is no device.  Raises InvalidInput in a process that has inherited the connection.
         """
         if self._pid not in (0, os.getpid()):
             raise InvalidInput("this client was connected before the process forked; make a client in each process")
         name = options.get("model", "")
+        if (known := self._models.get(name)) is None or self._may_have_changed(known):
+            return self._ask_aside(name)
+        if version := options.get("version"):
+            named = self._versions.get(version)
+            if named is not None and named.manifest.model == known.manifest.model:
+                return _done(named)
+        return self._ask_aside(name) if (fresh or version) and self._may_ask_again else _done(known)
+
+    @property
+    def _may_ask_again(self) -> bool:
+        return self.is_connected and time.monotonic() - self._asked_at_s > ASK_AGAIN_S
+
+    def prepare(self, data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+        """The request for these data and checked options.  If they fit only another known version of the model, it is for that one.
+
+        Raises InvalidInput if they fit none, and UnknownModel if the options name another version.
+        """
+        manifest = model.manifest
+        if wanted := options.get("version"):
+            check_version(manifest, wanted)
+            return _prepare(data, options, model, began_at_s)
+        try:
+            return _prepare(data, options, model, began_at_s)
+        except InvalidInput:
+            for other in reversed(self._versions.values()):
+                if other.manifest.model == manifest.model and other.manifest.version != manifest.version:
+                    with suppress(InvalidInput):
+                        return _prepare(data, options, other, began_at_s)
+            if self._may_ask_again:
+                self._ask_aside(options.get("model", ""))
+            raise
+
+    def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
+        """Use the version that an outcome names for the next requests, as soon as its description is here.  None if it names none."""
+        if not outcome.next_version or options.get("version"):
+            return None
+        name = options.get("model", "")
+        if (known := self._versions.get(outcome.next_version)) is None:
+            return self._ask_aside(name)
+        self._models[name] = known
+        return _done(known)
+
+    def _ask_aside(self, name: str) -> Future[ServedModel]:
         future: Future[ServedModel] = Future()
         future.set_running_or_notify_cancel()
-        if (known := self._models.get(name)) is not None and not self._may_have_changed(known):
-            future.set_result(known)
-            return future
         asking = self._asking.setdefault(name, future)
         if asking is future:
+            self._asked_at_s = time.monotonic()
             threading.Thread(target=self._learn, args=(name,), name="drlctl models", daemon=True).start()
         return asking
 
@@ -190,11 +239,17 @@ class Submitter:
     def _learn(self, name: str) -> None:
         try:
             known = self._models.get(name)
-            self._models[name] = self._ask(known.manifest.model if known is not None else name)
+            model = self._ask(known.manifest.model if known is not None else name)
+            version = model.manifest.version
+            others = [(key, one) for key, one in self._versions.items() if key != version]
+            self._versions = {
+                key: one._replace(num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
+            }
+            self._models[name] = model
         except Exception as exc:  # noqa: BLE001  # the callers get it
             self._asking.pop(name).set_exception(exc)
         else:
-            self._asking.pop(name).set_result(self._models[name])
+            self._asking.pop(name).set_result(model)
 
     def _ask(self, name: str) -> ServedModel:
         num_breaks = self._connect().num_breaks
@@ -218,6 +273,18 @@ class Submitter:
             self._connection.close()
             raise PeerLost("the client is closed")
         return self._connection
+
+
+def check_version(manifest: Manifest, version: str) -> None:
+    """Raise UnknownModel unless the device's model has this version.  Empty: any."""
+    if version not in ("", manifest.version):
+        raise UnknownModel(f"the device has only version {manifest.version} of {manifest.model}")
+
+
+def _done(model: ServedModel) -> Future[ServedModel]:
+    future: Future[ServedModel] = Future()
+    future.set_result(model)
+    return future
 
 
 def _locate(address: str, state: Path | None) -> tuple[str, float]:

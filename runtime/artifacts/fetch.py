@@ -1,11 +1,13 @@
-"""Blocking download of model files, for a node that starts and does not serve yet.
+"""Blocking download of model files, for a node that starts, or for a thread beside its loop. It resumes after a break.
 
 The connection is not emulated, so downloads take the time of the real network.
 """
 
 from __future__ import annotations
 
+import hashlib
 import time
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import numpy.typing as npt
@@ -13,7 +15,7 @@ import numpy.typing as npt
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.segments import Segment, files_of
 from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.errors import NotAllowed, PeerLost, UnknownModel, WrongContent
+from drlctl.runtime.errors import MissingFile, NotAllowed, NotStored, PeerLost, UnknownModel, WrongContent
 from drlctl.runtime.messages import (
     CHUNK_BYTES,
     MAX_NAME_CHARS,
@@ -47,44 +49,67 @@ def fetch_manifest(session: Session, model: str, store: ArtifactStore) -> tuple[
     """
     found, _ = _ask(session, ManifestQuery(model=model), ManifestFound, model, RetransmissionTimer(AGAIN_S))
     file = StoredFile(path=MANIFEST_NAME, sha256=found.sha256, num_bytes=found.num_bytes)
-    fetch_file(session, file, store)
-    manifest = parse_manifest(store.read(file.sha256) or b"", f"the manifest of {model!r} from {session.address}")
+    manifest = parse_manifest(fetch_file(session, file, store), f"the manifest of {model!r} from {session.address}")
     if manifest.model != model:
         raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
     return manifest, file
 
 
-def fetch_segments(session: Session, manifest: Manifest, segments: list[Segment], store: ArtifactStore) -> None:
+def fetch_segments(session: Session | None, manifest: Manifest, segments: list[Segment], store: ArtifactStore) -> None:
     """Fetch all files of these segments that are not in the store. Raises like `fetch_file`."""
     files = {file.sha256: file for segment in segments for file in files_of(manifest, segment)}
     for file in files.values():
         fetch_file(session, file, store)
 
 
-def fetch_file(session: Session, file: StoredFile, store: ArtifactStore) -> None:
-    """Fetch a file into the store, unless the store has it.
+def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
+    """The verified content of a file, which is fetched into the store unless that has it. `session`: None to fetch nothing.
 
     Raises UnknownModel if it is unavailable, PeerLost, WrongContent if its bytes are wrong twice, NotStored.
     """
-    if store.read(file.sha256) is not None:
-        return
+    if (data := store.read(file.sha256)) is None:
+        data = _download(session, file, store)
+        store.keep(file.sha256, data)
+    return data
+
+
+def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
+    """The same for a file that is needed only in memory, so that a full disk is no error."""
+    if not file.num_bytes:
+        return b""
+    if (data := store.read(file.sha256)) is None:
+        data = _download(session, file, None)
+        with suppress(NotStored):
+            store.keep(file.sha256, data)
+    return data
+
+
+def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | None) -> bytes:
+    """`parts`: the store that keeps the parts until the file is complete."""
+    if session is None:
+        raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt", file.sha256)
     try:
-        store.keep(file.sha256, _receive(session, file))
+        return _receive(session, file, parts)
     except WrongContent:
-        store.keep(file.sha256, _receive(session, file))
+        return _receive(session, file, parts)
 
 
-def _receive(session: Session, file: StoredFile) -> bytes:
-    data = bytearray()
+def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) -> bytes:
+    data = bytearray(parts.beginning(file.sha256)[: file.num_bytes] if parts is not None else b"")
     timer = RetransmissionTimer(AGAIN_S)
-    while True:
+    while len(data) < file.num_bytes:
         chunk, tensors = _ask(session, ChunkQuery(sha256=file.sha256, offset=len(data)), Chunk, file.sha256, timer, len(data))
         due = min(CHUNK_BYTES, file.num_bytes - len(data))
         if chunk.num_bytes != file.num_bytes or len(tensors) != 1 or tensors[0].nbytes != due:
             raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got a part of one of {chunk.num_bytes}")
+        if parts is not None and len(data) + due < file.num_bytes:
+            parts.add_part(file.sha256, len(data), tensors[0].tobytes())
         data += tensors[0].tobytes()
-        if len(data) == file.num_bytes:
-            return bytes(data)
+    if parts is not None:
+        parts.drop_parts(file.sha256)
+    if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
+        raise WrongContent(f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with {digest[:12]}")
+    return bytes(data)
 
 
 def _ask(

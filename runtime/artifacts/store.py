@@ -1,6 +1,7 @@
 """A store of model files by SHA-256: those in local model folders, and fetched ones in a directory.
 
     <directory>/<sha256>      one file each; its modification time is that of its last use
+    <directory>/.<sha256>     the beginning of a file whose download has not ended
     <directory>/names/<hash>  the SHA-256 of the file that has the name with this hash
 
 The directory is the whole state. Several nodes of a host may share it, and a file that another process evicts counts as missing. Files
@@ -28,8 +29,8 @@ from drlctl.runtime.files import write_atomically
 log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"[0-9a-f]{64}")
-LEFT_BEHIND_S = 3600.0
-"""Older temporary files are left over from interrupted writes."""
+LEFT_BEHIND_S = 86400.0
+"""Older temporary files are left over from interrupted writes and downloads."""
 
 
 class FilePart(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,13 +117,35 @@ class ArtifactStore:
                 raise NotStored(f"cannot store a file of {len(data)} bytes in {self._directory}: {exc.strerror}") from exc
         self._touch(path)
 
+    def beginning(self, sha256: str) -> bytes:
+        """What `add_part` has stored of a file. It is not verified."""
+        try:
+            return (self._directory / f".{sha256}").read_bytes()
+        except OSError:
+            return b""
+
+    def add_part(self, sha256: str, offset: int, data: bytes) -> None:
+        """Store a part of a file, so that its download can go on after a break. Raises NotStored, and then frees all parts."""
+        try:
+            self._directory.mkdir(parents=True, exist_ok=True)
+            with os.fdopen(os.open(self._directory / f".{sha256}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                file.seek(offset)
+                file.write(data)
+        except OSError as exc:
+            self.drop_parts(sha256)
+            raise NotStored(f"cannot store file {sha256[:12]} in {self._directory}: {exc.strerror}") from exc
+
+    def drop_parts(self, sha256: str) -> None:
+        """Remove what `add_part` has stored of a file."""
+        _remove(self._directory / f".{sha256}")
+
     def set_name(self, name: str, sha256: str) -> None:
         """Let `named` find a file, also after a restart. If the disk does not allow that, the log says so."""
         if self.named(name) != sha256:
             try:
                 write_atomically(self._name_path(name), sha256.encode())
             except OSError as exc:
-                log.warning("the next start needs the node above again, because %s cannot be written: %s", self._directory, exc.strerror)
+                log.warning("the next start must fetch its models again, because %s cannot be written: %s", self._directory, exc.strerror)
 
     def named(self, name: str) -> str:
         """The SHA-256 of the file with this name, which may have been evicted; empty if there is none."""
@@ -228,7 +251,7 @@ def _remove(path: Path) -> None:
     try:
         path.unlink(missing_ok=True)
     except OSError as exc:  # it belongs to another user, and is verified at every reading
-        log.warning("cannot remove the corrupt file %s: %s", path, exc)
+        log.warning("cannot remove %s: %s", path, exc)
 
 
 def _remove_temporary_files(directory: Path, now_ns: int) -> None:

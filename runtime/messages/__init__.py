@@ -11,7 +11,7 @@ Only durations are compared across hosts.
     requests.py             one request, from submission to outcome
     telemetry.py            reports of nodes and links; the observation that a policy decides on
     feedback.py             ended requests for the controller, and drift
-    policies.py             the policies that a controller gives to its devices
+    releases.py             the models and policies that a controller gives to its nodes
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files
     edges.py                a device's choice of its edge; the move of a service
@@ -86,8 +86,17 @@ from drlctl.runtime.messages.edges import (
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, NetworkSpec, TransferSpec
-from drlctl.runtime.messages.policies import BundleFound, BundleQuery, PolicyMessage, PolicyRef, PolicyView, Rollout, TrialTurn
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
+from drlctl.runtime.messages.releases import (
+    NodeReport,
+    PolicyView,
+    ReleaseMessage,
+    ReleaseRef,
+    ReleaseView,
+    Rollout,
+    RolloutView,
+    TrialTurn,
+)
 from drlctl.runtime.messages.requests import Ack, Breakdown, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
 from drlctl.runtime.messages.secure_aggregation import (
     MASKED,
@@ -134,7 +143,7 @@ Message = (
     | Failure
     | Outcome
     | DeviceReport
-    | PolicyMessage
+    | ReleaseMessage
     | Ping
     | Pong
     | Leaving

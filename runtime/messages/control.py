@@ -6,7 +6,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Software, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
-from drlctl.runtime.messages.policies import PolicyView
+from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
@@ -183,6 +183,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     software: Software = ""
     upgrades: tuple[str, ...] = ()
     """For each process of another version that it does not understand, a sentence that says which to upgrade."""
+    release: ReleaseView = ReleaseView()
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -208,8 +209,6 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Why the last new bundle was refused; empty if it was not."""
     drift: dict[str, tuple[Drift, ...]] = {}
     """Name of a device -> its parts that are beyond the limit; of the first few devices that have some."""
-    learning: str = ""
-    """The state of the learner's latest candidate; empty if there was none."""
     page: str = ""
     """Address of the live page; empty for none."""
     software: Software = ""
@@ -217,3 +216,4 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """As in StatusReport."""
     device_software: dict[str, Software] = {}
     """Name of a device -> its version; of the first few devices that have another one than the controller."""
+    rollout: RolloutView = RolloutView()

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, get_args
 import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, Name, Reason, Software, Status
-from drlctl.runtime.messages.policies import Digest, PolicyView
+from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observation
 
@@ -82,6 +82,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     is_idle: bool = False
     """Whether the next report may take IDLE_PERIOD_S."""
     software: Software = ""
+    release: ReleaseView = ReleaseView()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -82,7 +82,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     with_output: bool = False
     """Send the exit's output (a generator's picture, a classifier's logits) as a tensor behind the Outcome."""
     version: Version = ""
-    """Version of the model for which the client prepares the input and reads the answer; empty: any. A device with another refuses."""
+    """Version of the model for which the client prepares the input and reads the answer; empty: any. A device without it refuses."""
     frame_at_s: NotNegative | None = None
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
 
@@ -308,6 +308,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Bytes sent from edge to edge and back."""
     first_decision: Decision | None = None
     """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
+    next_version: Version = ""
+    """The version of the model for the client's next request; empty if it is that of this one."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):

@@ -68,6 +68,12 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Requests that it computes at the same time."""
     speeds: dict[Version, Speed] = {}
     """Version of a model -> the node's speed, once it is measured (runtime/node/workers/speed_meter.py)."""
+    other_versions: tuple[Version, ...] = ()
+    """Versions that it holds beside those, during a rollout."""
+
+    def lacks(self, model: str, version: str) -> bool:
+        """Whether it has the model, but not in this version."""
+        return self.versions.get(model, version) != version and version not in self.other_versions
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):

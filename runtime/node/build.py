@@ -16,6 +16,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Source
 from drlctl.runtime.protocol.identity import HostedModels, Identity
@@ -24,7 +25,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
+from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 
@@ -40,7 +41,8 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     fixed_fractions: dict[str, dict[str, float]] = {}
     """By model and variant, if the node forms batches (runtime/inference/batch_cost.py)."""
     difficulty: Mapping[str, DifficultyPredictor] = {}
-    policy: DevicePolicy | None = None
+    release: HeldRelease | None = None
+    """The one with which it starts; None: only `models`."""
     fallback: Fallback | None = None
     trusts: Callable[[str], bool] = lambda address: False
     """Whether the node may use an edge that others name."""
@@ -66,9 +68,10 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         manifests=equipment.manifests,
         model_memory=equipment.model_memory,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
+        release=equipment.release,
     )
     if config.tier != "device":
-        return ServerMachine(node, tier.handover, equipment.trusts)
+        return ServerMachine(node, tier.handover, equipment.trusts, config.controller)
     if equipment.fallback is not None:
         equipment.fallback.check_version(next(iter(node.models)))
     return DeviceMachine(
@@ -76,7 +79,6 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         topology,
         edges=EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts) if node.peers.up else None,
         controller=config.controller,
-        policy=equipment.policy,
         fallback=equipment.fallback,
         streams=Streams(tier.filter) if tier.filter is not None else None,
         difficulty=equipment.difficulty,

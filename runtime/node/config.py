@@ -8,6 +8,8 @@ import msgspec
 
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.keys.keyring import keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import Fraction, NotNegative
 from drlctl.runtime.topology import Topology
@@ -51,11 +53,9 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     neighbours: tuple[str, ...] = ()
     """Edge only: addresses of the edges to which it may offload work."""
     controller: str = ""
-    """Device only: address of the controller for clients without an episode."""
+    """Address of the controller whose releases it follows. A node without models of its own gets them from there."""
     bundle: FilePath = ""
     """Device only, used by `drlctl node`: the policy with which it decides until its controller gives it one."""
-    policy_dir: FilePath = ""
-    """Device only, used by `drlctl node`: folder that keeps its controller's policy for the next start; empty: none is kept."""
     cost_model: FilePath = ""
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
     max_similarity: Fraction = 1.0
@@ -72,8 +72,10 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
         check_listen(self.listen, self.insecure, self.keys)
         if (self.other_edges or self.discover) and self.tier != "device":
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
-        if (self.controller or self.bundle) and self.tier != "device":
-            raise InvalidConfig(f"only a device takes --controller or --bundle; this node is the {self.tier}")
+        if self.bundle and self.tier != "device":
+            raise InvalidConfig(f"only a device takes --bundle; this node is the {self.tier}")
+        if self.takes_released_models and (self.preload is False or self.topology.tier(self.tier).model_memory_bytes is not None):
+            raise InvalidConfig("a node keeps the models of its releases in memory: remove model_memory_bytes and --no-preload")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.neighbours and self.tier != "edge":
@@ -87,6 +89,18 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     def above(self) -> tuple[str, ...]:
         """All addresses of nodes above, the preferred first."""
         return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
+
+    @property
+    def takes_released_models(self) -> bool:
+        """Whether its models are those of its controller's releases."""
+        return bool(self.controller) and not self.model_dirs and not self.models
+
+    @property
+    def signers_dir(self) -> Path | None:
+        """The keyring that says whose signatures count; None if none are needed. Keys towards the controller are enough for that."""
+        if self.keys:
+            return Path(self.keys)
+        return keys_dir() if split_address(self.controller)[1] else None
 
     @property
     def origin(self) -> str:
@@ -113,7 +127,7 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     Devices are attached to the edges in turn. Edges are neighbours if the topology lets them offload work.
     """
     edges = [node_name("edge", index) for index in range(device.topology.num_edges)]
-    server = msgspec.structs.replace(device, controller="", bundle="", policy_dir="", cost_model="")
+    server = msgspec.structs.replace(device, controller="", bundle="", cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
     for name in edges:
         neighbours = tuple(other for other in edges if other != name and device.topology.edge.handover is not None)

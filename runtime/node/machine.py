@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
@@ -20,11 +20,12 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, DistributionMessage, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
 from drlctl.runtime.node.pipeline import Pipeline
+from drlctl.runtime.node.releases import HeldRelease, Releases
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.clients import Clients, KnownClient
 from drlctl.runtime.protocol.episode_start import EpisodeStarts
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send
-from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
 from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.downstream import Downstream
@@ -37,6 +38,9 @@ from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.participant import Participant
+
+LINGER_S = 10.0
+"""A version that no release names any more stays until no request has needed it for this time. So a late device is served too."""
 
 
 class NodeMachine:
@@ -53,8 +57,12 @@ class NodeMachine:
         manifests: Mapping[str, StoredFile] | None = None,
         model_memory: ModelMemory | None = None,
         power: tuple[ComputePower, RadioPower] | None = None,
+        release: HeldRelease | None = None,
     ) -> None:
-        """`manifests`: model -> its manifest file, for nodes below. `model_memory`: None if all models are loaded at the start."""
+        """`manifests`: model -> its manifest file, for nodes below. `model_memory`: None if all models are loaded at the start.
+
+        `release`: the one with which it starts; None: only `models`.
+        """
         self.identity = identity
         self.models = models
         self.peers = peers
@@ -64,12 +72,11 @@ class NodeMachine:
         self.is_stopping = False
         self.cache = RequestCache(cache, models)
         self.distribution = Distribution(models, manifests or {}, model_memory, peers, downstream)
-        self.scheduler = Scheduler(identity, models, peers)
+        self.scheduler = Scheduler(identity, peers)
         self.measurements = Measurements(models, self.scheduler, downstream, identity, self.distribution.loading)
-        self.pipeline = Pipeline(
-            identity, models, self.cache, self.distribution.loading, self.scheduler, self.measurements, peers, self.counters
-        )
+        self.pipeline = Pipeline(identity, self.cache, self.distribution.loading, self.scheduler, self.measurements, peers, self.counters)
         self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown)
+        self.releases = Releases(release or HeldRelease(None, models.in_use), self.use)
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
         self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores)
@@ -98,6 +105,9 @@ class NodeMachine:
                 return [*self.measurements.done(event)]
             case events.Loaded() | events.FileKept() | events.PartRead():
                 return [*self.distribution.on_event(event)]
+            case events.ReleaseLoaded():
+                copied = {one.manifest.model: self.host(one, event.at_s) for one in event.models}
+                return [*self.releases.on_loaded(event, copied or self.releases.present.models)]
             case events.TrainerDone():
                 return [*self.training.on_done(event.result, event.at_s)]
             case events.ConnectionChanged():
@@ -141,6 +151,37 @@ class NodeMachine:
                 return [Send(target="down", peer=event.peer, message=messages.Refused(request_id=message.request_id, message=text))]
         self.counters["unexpected"] += 1
         return []
+
+    # ------------------------------------------------------------ models
+
+    def host(self, copied: events.ModelCopied, at_s: float) -> HostedModel:
+        """Hold a version of a model that a release or a move has brought, unless the node has it."""
+        manifest = copied.manifest
+        hosted = self.models.held.get((manifest.model, manifest.version))
+        if hosted is None:
+            hosted = HostedModel(copied.key, manifest, manifest.version, copied.file, at_s)
+            self.models.hold(hosted)
+            self.cache.add(hosted)
+            self.identity.fixed_fractions[hosted.key] = copied.fixed_fractions
+        return hosted
+
+    def use(self, models: Collection[HostedModel]) -> None:
+        """Serve these versions to all who name none."""
+        self.models.use(models)
+        self.distribution.update()
+
+    def _drop_unused(self, at_s: float) -> list[Instruction]:
+        """A release that is being loaded may count on any version."""
+        if not self.models.other_versions:
+            return []
+        released = (hosted for release in self.releases.held for hosted in release.models.values())
+        for hosted in (*self.models.in_use.values(), *released, *(task.hosted for task in self.pipeline.tasks.values())):
+            hosted.used_at_s = at_s
+        unused = [hosted for hosted in self.models.held.values() if at_s - hosted.used_at_s > LINGER_S and self.releases.loading is None]
+        for hosted in unused:
+            self.models.drop(hosted)
+            self.cache.drop(hosted)
+        return [events.DropModel(key=hosted.key) for hosted in unused]
 
     # ------------------------------------------------------------ peers
 
@@ -239,6 +280,8 @@ class NodeMachine:
             out += peer.connection.take_notes()
         if tick.memory_bytes:  # once a second
             out += self._notes.check(self.counters, self.distribution.loaded, tick.at_s)
+            out += self.releases.go_on(tick.at_s)
+            out += self._drop_unused(tick.at_s)
         return out
 
     # ------------------------------------------------------------ reports
@@ -255,6 +298,7 @@ class NodeMachine:
             loaded=self.distribution.loaded,
             pace=self.scheduler.pace.least(at_s),
             versions=self.models.versions,
+            other_versions=self.models.other_versions,
             cores=self.identity.cores,
             speeds=self._own_speeds.speeds,
         )
@@ -289,6 +333,7 @@ class NodeMachine:
             stopping=self.is_stopping,
             software=SOFTWARE_VERSION,
             upgrades=self._other_versions.sentences(at_s),
+            release=self.releases.view,
         )
 
     # ------------------------------------------------------------ episodes, the end, and errors

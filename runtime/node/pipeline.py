@@ -20,7 +20,7 @@ from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, Run, RunBatch, RunMeasure
-from drlctl.runtime.protocol.identity import HostedModels, Identity, other_version_text
+from drlctl.runtime.protocol.identity import Identity, other_version_text
 from drlctl.runtime.protocol.loading.downloads import Trouble
 from drlctl.runtime.protocol.loading.segments import Loading, Waiting
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -41,7 +41,6 @@ class Pipeline:
     """The unfinished tasks of a node, and the parts through which they pass."""
 
     identity: Identity
-    models: HostedModels
     cache: RequestCache
     loading: Loading | None
     """None if all models are in memory."""
@@ -70,6 +69,7 @@ class Pipeline:
     def accept(self, task: Task) -> None:
         """Take a task. From now on it ends by its deadline."""
         task.input_bytes = num_bytes(task.payload.frames)
+        task.hosted.used_at_s = task.arrived_at_s
         self.hold(task)
         self.counters["requests"] += 1
         heapq.heappush(self._deadlines, (task.expires_at_s, task.request_id))
@@ -110,7 +110,7 @@ class Pipeline:
     def run(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
         """Compute this node's stages, if the decision gives it any. Encode the tensors if needed. Else pass the work up unchanged."""
         task.state = "queued"
-        manifest = self.models.of(decision)
+        manifest = task.hosted.manifest
         start, stop = manifest.stage_range(decision, self.identity.tier)
         if start == stop and is_encoded(task.payload, decision, manifest):
             refusal = self.scheduler.count_passing(task, at_s)
@@ -208,7 +208,7 @@ class Pipeline:
         if event.exit is not None:
             self.remove(task)
             return [Finished(task, event.payload, event.exit)]
-        _, stop = self.models.of(task.decision).stage_range(task.decision, self.identity.tier)
+        _, stop = task.hosted.manifest.stage_range(task.decision, self.identity.tier)
         return self._pass_up(task, task.decision, stop, event.payload, at_s)
 
     # ------------------------------------------------------------ the stages of other nodes
@@ -217,21 +217,18 @@ class Pipeline:
         above = self.peers.above
         if above is None or not above.connection.takes_work:
             return [Lost(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}")]
-        version = self.models.versions[task.model]
-        other = above.connection.other_version(task.model, version, with_cloud=self._uses_cloud(decision))
+        version = task.hosted.version
+        other = above.connection.other_version(task.model, version, with_cloud=_uses_cloud(task, decision))
         if other is not None:
             self.counters["other_version"] += 1
             return [Lost(task, other_version_text(f"the {other.tier}", task.model, other.versions[task.model], version))]
         if self.identity.tenancy.admission and (refusal := self._late_on_link(task, decision, payload, above.connection, at_s)):
             return self.refuse(task, refusal)
-        return [above.send(task, decision, stage, payload, version, at_s)]
-
-    def _uses_cloud(self, decision: Decision) -> bool:
-        return decision.cuts[1] < self.models.of(decision).end(decision)
+        return [above.send(task, decision, stage, payload, at_s)]
 
     def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long for the link to the node above."""
-        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(decision)
+        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(task.hosted, decision)
         return refusal_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
@@ -265,7 +262,7 @@ class Pipeline:
             return []
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
-            peer.breakers.failed("cloud" if self._uses_cloud(task.decision) else "edge", at_s, is_lost=is_lost)
+            peer.breakers.failed("cloud" if _uses_cloud(task, task.decision) else "edge", at_s, is_lost=is_lost)
         if is_lost or peer.is_neighbour or task.state == "overdue":
             return [Lost(task, failure.message)]
         return self.fail(task, failure.status, failure.message)
@@ -307,6 +304,10 @@ class Pipeline:
         self._release(task)
         for peer in self.peers.active:
             peer.abandon(task.request_id)
+
+
+def _uses_cloud(task: Task, decision: Decision) -> bool:
+    return decision.cuts[1] < task.hosted.manifest.end(decision)
 
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:

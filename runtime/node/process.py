@@ -14,7 +14,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -39,16 +39,17 @@ from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.provision import Provision, provide
+from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.model_loader import ModelLoader
-from drlctl.runtime.node.workers.policy_loader import PolicyLoader
+from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.node.workers.service_copier import ServiceCopier
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
-from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import printable_block
@@ -72,17 +73,24 @@ def _trust(config: NodeConfig) -> Callable[[str], bool]:
     return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
 
 
-def _equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None) -> Equipment:
+def _equipment(
+    config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None, first: events.ReleaseLoaded | None
+) -> Equipment:
+    """`first`: the release with which the node starts."""
     batching = config.topology.tier(config.tier).batching
     if not provision.in_memory and batching.max_batch > 1 and batching.fixed_fraction is None:
         raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
+    copied = first.models if first is not None else ()
+    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version, one.file) for one in copied] or provision.models)
+    own = policies.own(provision.models) if policies is not None else None
     return Equipment(
-        models=HostedModels(provision.models),
-        manifests=provision.manifests,
+        models=models,
+        manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
         model_memory=provision.model_memory,
-        fixed_fractions={name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
+        fixed_fractions={one.key: one.fixed_fractions for one in copied}
+        or {name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
         difficulty=_difficulty(config),
-        policy=policies.first(provision.models) if policies is not None else None,
+        release=HeldRelease(first.ref, models.in_use, first.policy) if first is not None else HeldRelease(None, models.in_use, own),
         fallback=fallback,
         trusts=_trust(config),
         processor=describe_processor(),
@@ -146,10 +154,13 @@ class NodeLoop:
                 tier.provider_order,
                 config.origin,
                 tier.threads_on(usable_cores()),
+                tier.batching,
             )
             self._engines = provision.engines
-            self.machine = build_machine(config, _equipment(config, provision, fallback, policies))
-            self._permissions = Permissions(config.tier, {file.sha256 for file in provision.manifests.values()}, context.keyring)
+            self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake)))
+            equipment = _equipment(config, provision, fallback, policies, self._releases.first())
+            self.machine = build_machine(config, equipment)
+            self._permissions = Permissions(config.tier, {file.sha256 for file in equipment.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
             emulated = identity.slowdown if identity.slowdown > 1 else None
@@ -158,10 +169,9 @@ class NodeLoop:
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._model_loader = stack.enter_context(closing(ModelLoader(self._engines, provision.store, wake)))
-            self._policy_loader = stack.enter_context(closing(PolicyLoader(policies, provision.models, wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
-            self._copier = stack.enter_context(closing(ServiceCopier(context, provision, tier, wake)))
+            self._copier = stack.enter_context(closing(ServiceCopier(context, provision, wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
             if config.announce and context.keyring is not None:
@@ -193,7 +203,7 @@ class NodeLoop:
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
-        engines = self._engines.copy()  # the copier's thread may add one
+        engines = {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
         return {f"{name}/{variant}": used for name, engine in engines.items() for variant, used in engine.providers().items()}
 
     def stop(self) -> None:
@@ -214,11 +224,12 @@ class NodeLoop:
                 self._take_local()
             self._take(self._inspector.done)
             self._take(self._model_loader.done)
-            self._take(self._policy_loader.done)
+            if self._releases.done:
+                self._take_copied(self._releases.done.popleft())
             while self._trainer.done:
                 self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
             if self._copier.done:
-                self._take_copied()
+                self._take_copied(self._copier.done.popleft())
             if self._browser is not None and self._browser.addresses is not self._announced:
                 self._announced = self._browser.addresses
                 self._handle(events.Announced(addresses=self._announced, at_s=time.perf_counter()))
@@ -264,10 +275,10 @@ class NodeLoop:
         at_s = time.perf_counter()
         self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
 
-    def _take_copied(self) -> None:
-        copied = self._copier.done.popleft()
-        if isinstance(copied, events.ModelCopied):
-            self._permissions.add_manifest(copied.file.sha256)
+    def _take_copied(self, copied: events.Copied | events.ReleaseLoaded) -> None:
+        for model in copied.models if isinstance(copied, events.ReleaseLoaded) else (copied,):
+            if isinstance(model, events.ModelCopied):
+                self._permissions.add_manifest(model.file.sha256)
         self._handle(msgspec.structs.replace(copied, at_s=time.perf_counter()))
 
     def _tick(self) -> None:
@@ -317,8 +328,12 @@ class NodeLoop:
                 self._inspector.submit(instruction)
             case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart():
                 self._model_loader.submit(instruction)
-            case events.LoadPolicy() | events.SavePolicy():
-                self._policy_loader.submit(instruction)
+            case events.LoadRelease() | events.KeepRelease():
+                self._releases.submit(instruction)
+            case events.CancelLoad():
+                self._releases.cancel()
+            case events.DropModel(key=key):
+                del self._engines[key]
             case events.Connect():
                 for rejected in self._sockets.connect(instruction):
                     self._handle(rejected)
@@ -364,17 +379,17 @@ def run_node(
     http: str = "",
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
-    on_ready: Callable[[str, Sequence[str], LocalLink], None] | None = None,
+    on_ready: Callable[[str, Collection[str], LocalLink], None] | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
     `on_status`, `on_outcome` and `policies` as in NodeLoop. `http`: address of its status pages, which the ready line tells.
-    `on_ready` gets its address, the names of its models and its link for other threads, before that line.
+    `on_ready` gets its address, a view of the names of its models, and its link for other threads, before that line.
     """
     require_posix()
     with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node.stop):
         if on_ready is not None:
-            on_ready(node.address, node.machine.node.models.names, node.local)
+            on_ready(node.address, node.machine.node.models.versions.keys(), node.local)
         ready = {
             "ready": True,
             "name": config.name,

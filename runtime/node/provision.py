@@ -1,4 +1,4 @@
-"""The models of a node at its start: from local folders, or fetched from the node above.
+"""The models of a node at its start, from local folders or from the node above, and those that it copies while it serves.
 
 If the node above is away, the node starts with the models that it fetched at an earlier start.
 """
@@ -6,12 +6,14 @@ If the node above is away, the node starts with the models that it fetched at an
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_manifest, fetch_segments
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest
@@ -19,10 +21,14 @@ from drlctl.runtime.artifacts.segments import all_segments, files_of
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel, manifest_file
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed, OtherVersion, PeerError, PeerLost
 from drlctl.runtime.files import cache_dir
+from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU
-from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages import Message, Tier
 from drlctl.runtime.node.config import ModelSources
+from drlctl.runtime.pictures import load_formats
+from drlctl.runtime.protocol.events import ModelCopied
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
@@ -42,11 +48,16 @@ class Provision(msgspec.Struct, frozen=True, kw_only=True):
     """The models of a node."""
 
     engines: dict[str, Engine]
+    """By `HostedModel.key`. Other threads add to it."""
     manifests: dict[str, StoredFile]
     """Model -> its manifest file."""
     store: ArtifactStore
     model_memory: ModelMemory | None
     """None if all models stay in memory."""
+    tier: Tier
+    providers: tuple[str, ...]
+    max_threads: int
+    batching: BatchingConfig
 
     @property
     def models(self) -> list[Manifest]:
@@ -58,6 +69,44 @@ class Provision(msgspec.Struct, frozen=True, kw_only=True):
         """Whether all models stay in memory."""
         return self.model_memory is None
 
+    def prepare(self, session: Session | None, manifest: Manifest, file: StoredFile, key: str) -> tuple[ModelCopied, Engine]:
+        """Fetch a version of a model and load it, while the node serves. The caller adds its engine under `ModelCopied.key`.
+
+        That is `key`, unless the node has the version. `file`: that of the manifest. Raises the errors of `fetch_file` and of Engine.
+        """
+        segments = all_segments(manifest, self.tier)
+        files = {one.sha256: one.num_bytes for segment in segments for one in files_of(manifest, segment)}
+        fetched_bytes = sum(num_bytes for sha256, num_bytes in files.items() if not self.store.has(sha256))
+        fetch_segments(session, manifest, segments, self.store)
+        for known, engine in self.engines.copy().items():
+            if engine.manifest.version == manifest.version:
+                fractions = {}
+                key = known
+                break
+        else:
+            engine = Engine(StoredModel(manifest, self.store), providers=self.providers, max_threads=self.max_threads)
+            if self.in_memory:
+                engine.preload(self.tier)
+            if manifest.pictures is not None:
+                load_formats()
+            fractions = fixed_fractions(engine, self.batching)
+        copied = ModelCopied(key=key, manifest=engine.manifest, file=file, fetched_bytes=fetched_bytes, fixed_fractions=fractions, at_s=0.0)
+        return copied, engine
+
+
+class StoppableSession(Session):
+    """A session that sends nothing once `stopping` is set, so that a long download can be ended."""
+
+    def __init__(self, context: Context, address: str, stopping: threading.Event) -> None:
+        super().__init__(context, address)
+        self._stopping = stopping
+
+    def send(self, message: Message, *tensors: np.ndarray, timeout_s: float = CONNECT_S) -> None:
+        """As `Session.send`."""
+        if self._stopping.is_set():
+            raise PeerLost("the download was stopped")
+        super().send(message, *tensors, timeout_s=timeout_s)
+
 
 def provide(
     sources: ModelSources,
@@ -68,6 +117,7 @@ def provide(
     providers: tuple[str, ...] = (CPU,),
     origin: str = "",
     max_threads: int = 1,
+    batching: BatchingConfig = NO_BATCHING,
 ) -> Provision:
     """Get the manifests, and load all models if `preload` is set. Blocks until that is done. `providers` and `max_threads` as in Engine.
 
@@ -79,7 +129,7 @@ def provide(
     store = ArtifactStore(Path(sources.store_dir) if sources.store_dir else cache_dir() / "fetched", sources.store_bytes, folders)
     found = {manifest.model: (manifest, manifest_file(folder)) for folder, manifest in _manifests(folders)}
     to_fetch = [name for name in sources.models if name not in found]
-    preload = sources.preload if sources.preload is not None else bool(folders) and not to_fetch and memory_bytes is None
+    preload = sources.preload if sources.preload is not None else not to_fetch and memory_bytes is None
     if to_fetch:
         if not upstream:
             raise InvalidConfig(f"cannot fetch {', '.join(to_fetch)} without a node above: set model_dirs or upstream")
@@ -93,7 +143,16 @@ def provide(
             _load_all(engine, tier, model_memory)
     bounded = memory_bytes is not None or not preload
     files = {name: file for name, (_, file) in found.items()}
-    return Provision(engines=engines, manifests=files, store=store, model_memory=model_memory if bounded else None)
+    return Provision(
+        engines=engines,
+        manifests=files,
+        store=store,
+        model_memory=model_memory if bounded else None,
+        tier=tier,
+        providers=providers,
+        max_threads=max_threads,
+        batching=batching,
+    )
 
 
 class _Fetcher(NamedTuple):

@@ -6,7 +6,7 @@
 If a neighbour refuses the work, fails, or becomes unreachable, the edge takes the work back and computes it itself. Work from a
 neighbour is not offloaded again.
 
-A node with another version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
+A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
 telemetry. Work carries the version too, because a node may have restarted since its last report.
 """
 
@@ -17,27 +17,50 @@ from collections.abc import Callable
 import msgspec
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Ack, Decision, Failure, Leaving, Result, ServiceQuery, StatusQuery, StatusReport, Work
+from drlctl.runtime.messages import (
+    Ack,
+    Decision,
+    Failure,
+    Leaving,
+    NodeReport,
+    Result,
+    Rollout,
+    ServiceQuery,
+    Status,
+    StatusQuery,
+    StatusReport,
+    Work,
+)
 from drlctl.runtime.messages.common import local_id, request_id_of
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.node.service import Service
-from drlctl.runtime.protocol.events import Copied, Event, Inspected, Instruction, Received, Send
-from drlctl.runtime.protocol.identity import other_version_text
+from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.protocol.identity import HostedModel, other_version_text
 from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class ServerMachine:
-    """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service."""
+    """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service.
+
+    `controller`: the address of the one whose releases it follows; empty for none.
+    """
 
     def __init__(
-        self, node: NodeMachine, handover: HandoverConfig | None = None, trusts: Callable[[str], bool] = lambda address: False
+        self,
+        node: NodeMachine,
+        handover: HandoverConfig | None = None,
+        trusts: Callable[[str], bool] = lambda address: False,
+        controller: str = "",
     ) -> None:
         self.node = node
         self._handover = handover
         self._service = Service(node, trusts)
+        self._controller = controller.encode()
+        self._is_open = False
+        """Whether there is a connection to the controller."""
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it. An error ends only that event."""
@@ -57,6 +80,8 @@ class ServerMachine:
 
     def _on_event(self, event: Event) -> list[Effect]:
         if isinstance(event, Received):
+            if event.source == "controller" and isinstance(event.message, Rollout):
+                return self._follow(event.message, event.at_s)
             match message := event.message if event.source == "down" else None:
                 case Work():
                     return self._on_work(event, message)
@@ -70,7 +95,29 @@ class ServerMachine:
             return self._on_inspected(event)
         elif isinstance(event, Copied):
             return [*self._service.on_copied(event)]
+        elif isinstance(event, ConnectionChanged) and event.source == "controller":
+            return self._on_controller(event)
+        elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # once a second
+            return [*self.node.handle(event), *self._report()]
         return self.node.handle(event)
+
+    def _follow(self, rollout: Rollout, at_s: float) -> list[Effect]:
+        before = self.node.releases.view
+        out = self.node.releases.on_rollout(rollout, at_s)
+        return [*out, *(self._report() if self.node.releases.view != before else ())]
+
+    def _on_controller(self, event: ConnectionChanged) -> list[Effect]:
+        if event.change == "moving":
+            return []
+        self.node.releases.is_connected = False
+        self._is_open = event.change == "opened"
+        return self._report()
+
+    def _report(self) -> list[Effect]:
+        if not self._is_open:
+            return []
+        report = NodeReport(name=self.node.identity.name, tier=self.node.identity.tier, release=self.node.releases.view)
+        return [Send(target="controller", peer=self._controller, message=report)]
 
     @property
     def next_tick_at_s(self) -> float:
@@ -85,9 +132,33 @@ class ServerMachine:
 
     def _on_work(self, event: Received, work: Work) -> list[Effect]:
         node = self.node
+        request_id = local_id(node.clients.asking(event.peer, work.client, event.at_s).number, work.request_id)
+        out = self._accept(request_id, event, work)
+        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.queue(event.at_s))
+        return [node.down.control(event.peer, ack, request_id), *out]
+
+    def _accept(self, request_id: int, event: Received, work: Work) -> list[Effect]:
+        node = self.node
+        if request_id in node.pipeline.tasks:
+            node.counters["duplicates"] += 1
+            return []
+        model = work.decision.model
+        hosted = node.models.held.get((model, work.version))
+        if hosted is None and work.version and (self._controller or model in node.models.in_use):
+            node.counters["other_version"] += 1
+            text = other_version_text(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version)
+            return self._refuse(request_id, event.peer, work, "peer_lost", text)
+        try:
+            hosted = hosted or node.models.find(model)
+            self._check(hosted, work, event.payload)
+        except InvalidInput as exc:
+            node.counters["bad_input"] += 1
+            return self._refuse(request_id, event.peer, work, "bad_input", str(exc))
+        if (no_room := node.pipeline.no_room(work.tenant, event.payload)) is not None:
+            return self._refuse(request_id, event.peer, work, "overload", no_room)
         task = Task(
-            request_id=local_id(node.clients.asking(event.peer, work.client, event.at_s).number, work.request_id),
-            model=work.decision.model,
+            request_id=request_id,
+            hosted=hosted,
             sender=event.peer,
             client=work.client,
             attempt=work.attempt,
@@ -100,28 +171,8 @@ class ServerMachine:
             fresh=work.fresh,
             handed_over=work.handed_over,
         )
-        out = self._accept(task, work, event.at_s)
-        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.queue(event.at_s))
-        return [node.down.control(event.peer, ack, task.request_id), *out]
-
-    def _accept(self, task: Task, work: Work, at_s: float) -> list[Effect]:
-        node = self.node
-        if task.request_id in node.pipeline.tasks:
-            node.counters["duplicates"] += 1
-            return []
-        own = node.models.versions.get(task.model)
-        if work.version and own and work.version != own:
-            node.counters["other_version"] += 1
-            text = other_version_text(f"the {node.identity.tier}", task.model, own, work.version)
-            return [self._failure(Failed(task, "peer_lost", text))]
-        try:
-            self._check(work, task.payload)
-        except InvalidInput as exc:
-            node.counters["bad_input"] += 1
-            return [self._failure(Failed(task, "bad_input", str(exc)))]
-        if (no_room := node.pipeline.no_room(task.tenant, task.payload)) is not None:
-            return [self._failure(Failed(task, "overload", no_room))]
-        node.down.count_work(task.sender, node.scheduler.load_s(work.decision, at_s))
+        at_s = event.at_s
+        node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s))
         if node.identity.tier == "edge":
             node.counters["from_neighbours"] += task.handed_over
         node.pipeline.accept(task)
@@ -129,10 +180,15 @@ class ServerMachine:
             return [node.cache.inspect(task, work.stage, node.identity.slowdown)]
         return self._hand_over(task, work.decision, at_s) or node.pipeline.run(task, work.decision, at_s)
 
-    def _check(self, work: Work, payload: Payload) -> None:
+    def _refuse(self, request_id: int, peer: bytes, work: Work, status: Status, message: str) -> list[Effect]:
+        failure = Failure(request_id=work.request_id, client=work.client, attempt=work.attempt, status=status, message=message)
+        return [self.node.down.control(peer, failure, request_id)]
+
+    def _check(self, hosted: HostedModel, work: Work, payload: Payload) -> None:
         """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
         decision = work.decision
-        manifest = self.node.models.check(decision)
+        manifest = hosted.manifest
+        manifest.check(decision)
         start, _ = manifest.stage_range(decision, self.node.identity.tier)
         if work.stage != start or start >= manifest.end(decision):
             raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
@@ -147,7 +203,7 @@ class ServerMachine:
             return []
         if event.error:
             return pipeline.fail(task, "bad_input", event.error)
-        start, _ = self.node.models.of(decision).stage_range(decision, self.node.identity.tier)
+        start, _ = task.hosted.manifest.stage_range(decision, self.node.identity.tier)
         at_s = event.at_s
         return pipeline.recall(task, decision, start, at_s) or self._hand_over(task, decision, at_s) or pipeline.run(task, decision, at_s)
 
@@ -156,12 +212,12 @@ class ServerMachine:
         if self._handover is None or task.handed_over or at_s >= task.expires_at_s:
             return []
         node = self.node
-        manifest = node.models.of(decision)
+        manifest = task.hosted.manifest
         start, stop = manifest.stage_range(decision, node.identity.tier)
         if start == stop:
             return []
-        version = node.models.versions[task.model]
-        expected_s = node.scheduler.expected_s(decision)
+        version = task.hosted.version
+        expected_s = node.scheduler.expected_s(task.hosted, decision)
         there_s = {
             peer.name: peer.finish_s(task.payload, expected_s, node.identity.tenancy.lane(task.tenant), at_s)
             for peer in node.peers.neighbours
@@ -173,7 +229,7 @@ class ServerMachine:
         node.counters["handed_over"] += 1
         neighbour = node.peers.by_name[name]
         neighbour.unreported_s[task.request_id] = expected_s
-        return [neighbour.send(task, decision, start, task.payload, version, at_s)]
+        return [neighbour.send(task, decision, start, task.payload, at_s)]
 
     # ------------------------------------------------------------ answering
 

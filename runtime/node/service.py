@@ -130,11 +130,9 @@ class Service:
         """Serve the model, and load as much as fits beside what is in memory: first the variants that the old edge has loaded."""
         manifest = event.manifest
         loading = self._node.distribution.loading
-        if manifest.model not in self._node.models.names:
-            self._node.models.add(manifest)
-            self._node.cache.add(manifest)
-            self._node.distribution.add(manifest, event.file)
-            self._node.identity.fixed_fractions[manifest.model] = event.fixed_fractions
+        hosted = self._node.host(event, event.at_s)
+        if manifest.model not in self._node.models.in_use:
+            self._node.use([*self._node.models.in_use.values(), hosted])
         out: list[Instruction] = []
         num_unloaded = copy.num_unloaded
         if loading is not None:

@@ -17,7 +17,7 @@ from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.messages import Message, NotHereReason, PolicyRef, Speed
+from drlctl.runtime.messages import Message, NotHereReason, ReleaseRef, Speed
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -166,22 +166,6 @@ class TrainerDone(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
 
 
-class PolicyLoaded(msgspec.Struct, frozen=True, kw_only=True):
-    """A LoadPolicy has succeeded or failed."""
-
-    ref: PolicyRef
-    policy: DevicePolicy | None
-    at_s: float
-    error: str = ""
-
-
-class PolicySaved(msgspec.Struct, frozen=True, kw_only=True):
-    """A SavePolicy has succeeded or failed."""
-
-    at_s: float
-    error: str = ""
-
-
 class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
     """A socket refused a Send: there is no connection, or its queue is full."""
 
@@ -208,8 +192,10 @@ class Announced(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyService has fetched all files of a model, and loaded it if the node keeps all models in memory."""
+    """A CopyService or a LoadRelease has fetched the files of a model, and loaded it if the node keeps all models in memory."""
 
+    key: str
+    """As in HostedModel."""
     manifest: Manifest
     file: StoredFile
     """The file of the manifest."""
@@ -219,6 +205,17 @@ class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
     """By variant, as in Identity."""
     loaded: tuple[str, ...] = ()
     """Variants in the memory of the other edge, as in NodeTelemetry."""
+
+
+class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
+    """A LoadRelease has succeeded or failed."""
+
+    ref: ReleaseRef
+    at_s: float
+    models: tuple[ModelCopied, ...] = ()
+    """Empty on a node with models of its own."""
+    policy: DevicePolicy | None = None
+    error: str = ""
 
 
 class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
@@ -269,8 +266,7 @@ Event = (
     | FileKept
     | PartRead
     | TrainerDone
-    | PolicyLoaded
-    | PolicySaved
+    | ReleaseLoaded
     | Undelivered
     | ConnectionChanged
     | Announced
@@ -308,6 +304,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     request_id: int
     model: str
+    """`HostedModel.key`."""
     variant: str
     start: int
     stop: int
@@ -397,18 +394,27 @@ class ReadPart(msgspec.Struct, frozen=True, kw_only=True):
     """The file was already fetched for this part, and is not fetched again."""
 
 
-class LoadPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Verify the files of a bundle that the controller has sent, and make its policy ready."""
+class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
+    """Fetch a release from the controller, verify it, and make its models and its policy ready."""
 
-    ref: PolicyRef
-    files: tuple[bytes, ...]
+    ref: ReleaseRef
 
 
-class SavePolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Keep the device's policy for its next start."""
+class CancelLoad(msgspec.Struct, frozen=True, kw_only=True):
+    """Let the last LoadRelease end soon."""
 
-    policy: DevicePolicy | None
-    """None: the device has none any more."""
+
+class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
+    """Keep a release for the node's next start."""
+
+    ref: ReleaseRef | None
+    """None: the node has none any more."""
+
+
+class DropModel(msgspec.Struct, frozen=True, kw_only=True):
+    """Free the memory of a version of a model. `key` as in HostedModel."""
+
+    key: str
 
 
 class Connect(msgspec.Struct, frozen=True, kw_only=True):
@@ -466,8 +472,10 @@ Instruction = (
     | Unload
     | KeepFile
     | ReadPart
-    | LoadPolicy
-    | SavePolicy
+    | LoadRelease
+    | CancelLoad
+    | KeepRelease
+    | DropModel
     | Connect
     | CopyService
     | TrainingTask

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
-from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Tier
+from drlctl.runtime.messages import MAX_NAME_CHARS, Tier
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,7 +38,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""
     batching: BatchingConfig = NO_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """Model -> variant -> share of a run's time that a batch takes only once; needed for batches."""
+    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches."""
     slowdowns_above: tuple[float, ...] = ()
     """Slowdowns of the tiers above, nearest first."""
     instance: str = ""
@@ -52,44 +53,72 @@ def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
     )
 
 
-class HostedModels:
-    """The manifests of a node's models by name. Raises InvalidConfig for none, or for two with the same name."""
+@dataclass(slots=True, eq=False)
+class HostedModel:
+    """One version of a model on a node. A request keeps it from its arrival to its answer."""
 
-    def __init__(self, manifests: Sequence[Manifest], versions: dict[str, str] | None = None) -> None:
+    key: str
+    """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with a release."""
+    manifest: Manifest
+    version: str
+    file: StoredFile | None = None
+    """The file of its manifest, if it was copied to the node."""
+    used_at_s: float = -math.inf
+    """When a request or a release last needed it."""
+
+
+class HostedModels:
+    """The models of a node. Each has one version in use, and may have others. Raises InvalidConfig for none, or for two of one name."""
+
+    def __init__(self, manifests: Sequence[Manifest | HostedModel], versions: dict[str, str] | None = None) -> None:
         """`versions`: for manifests that only stand for the models, as in a simulator; None: their own."""
-        self._manifests = {manifest.model: manifest for manifest in manifests}
-        if not manifests or len(self._manifests) != len(manifests):
-            got = ", ".join(manifest.model for manifest in manifests) or "none"
-            raise InvalidConfig(f"a node needs at least one model, and different names for all; got {got}")
-        self.versions = versions or {manifest.model: manifest.version for manifest in manifests}
-        """Model -> its version."""
+        models = [
+            one if isinstance(one, HostedModel) else HostedModel(one.model, one, versions[one.model] if versions else one.version)
+            for one in manifests
+        ]
+        names = [hosted.manifest.model for hosted in models]
+        if not names or len(set(names)) != len(names):
+            raise InvalidConfig(f"a node needs at least one model, and different names for all; got {', '.join(names) or 'none'}")
+        self.held = {(hosted.manifest.model, hosted.version): hosted for hosted in models}
+        """All of them, by name and version."""
+        self.in_use: dict[str, HostedModel] = {}
+        self.versions: dict[str, str] = {}
+        """Model -> its version in use. It is changed in place."""
+        self.other_versions: tuple[str, ...] = ()
+        self.use(models)
 
     def __iter__(self) -> Iterator[Manifest]:
-        return iter(self._manifests.values())
+        return (hosted.manifest for hosted in self.in_use.values())
 
-    def add(self, manifest: Manifest) -> None:
-        """Serve a further model."""
-        self._manifests[manifest.model] = manifest
-        self.versions[manifest.model] = manifest.version
+    def hold(self, hosted: HostedModel) -> None:
+        """Hold a further version."""
+        self.held[hosted.manifest.model, hosted.version] = hosted
+        self._list_others()
+
+    def drop(self, hosted: HostedModel) -> None:
+        """Forget a version that is not in use."""
+        del self.held[hosted.manifest.model, hosted.version]
+        self._list_others()
+
+    def use(self, models: Collection[HostedModel]) -> None:
+        """Serve these versions to all who name none."""
+        self.in_use = {hosted.manifest.model: hosted for hosted in models}
+        self.versions.update((name, hosted.version) for name, hosted in self.in_use.items())
+        for name in self.versions.keys() - self.in_use.keys():
+            del self.versions[name]
+        self._list_others()
+
+    def _list_others(self) -> None:
+        self.other_versions = tuple(version for name, version in self.held if self.versions.get(name) != version)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Names in the order of the configuration."""
-        return tuple(self._manifests)
+        """Names in the order of the configuration, or of the release."""
+        return tuple(self.in_use)
 
-    def find(self, name: str) -> Manifest:
-        """The manifest of a model. Raises UnknownModel with the names of all models."""
-        manifest = self._manifests.get(name)
-        if manifest is None:
-            raise UnknownModel(f"model {name[:MAX_NAME_CHARS]!r} does not exist; this node has {', '.join(self._manifests)}")
-        return manifest
-
-    def of(self, decision: Decision) -> Manifest:
-        """The manifest for a decision that was checked."""
-        return self._manifests[decision.model]
-
-    def check(self, decision: Decision) -> Manifest:
-        """The manifest for a decision from outside. Raises UnknownModel or InvalidDecision if the decision cannot be carried out."""
-        manifest = self.find(decision.model)
-        manifest.check(decision)
-        return manifest
+    def find(self, name: str) -> HostedModel:
+        """The version in use of a model. Raises UnknownModel with the names of all models."""
+        hosted = self.in_use.get(name)
+        if hosted is None:
+            raise UnknownModel(f"model {name[:MAX_NAME_CHARS]!r} does not exist; this node has {', '.join(self.in_use)}")
+        return hosted

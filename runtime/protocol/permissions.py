@@ -14,7 +14,6 @@ from drlctl.runtime.keys.identity import curve_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
-    BundleFound,
     CacheQuery,
     ChunkQuery,
     Contribution,
@@ -69,7 +68,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 }
 """Role -> messages that its holder may send to a node."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
-_OF_CONTROLLERS = frozenset((Decided, Refused, Rollout, BundleFound))
+_OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
 
 
 class Permissions:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, PolicyRef, Reason
+from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Reason
 
 
 class Fallback(Protocol):
@@ -41,7 +41,7 @@ class OwnDecision(NamedTuple):
 class DevicePolicy(Protocol):
     """A learned policy for one model."""
 
-    ref: PolicyRef
+    digest: str
     model: str
 
     @property
@@ -53,13 +53,13 @@ class DevicePolicy(Protocol):
 
 
 class PolicyStore(Protocol):
-    """Verifies a device's policies, and keeps one of them on disk. That is slow, so another thread does it."""
+    """Verifies a device's policies. That is slow, so another thread does it."""
 
-    def load(self, ref: PolicyRef, files: Sequence[bytes], models: Sequence[Manifest]) -> DevicePolicy:
-        """The policy in the files of a BundleFound. Raises DrlctlError unless it is intact, trusted, and made for one of the models."""
+    def load(self, files: Sequence[bytes], models: Sequence[Manifest], max_drift: float, *, is_trusted: bool) -> DevicePolicy:
+        """The policy in the files of a bundle. Raises DrlctlError unless it is intact, trusted, and made for one of the models.
 
-    def save(self, policy: DevicePolicy | None) -> None:
-        """Keep the policy for the next start; None: forget the kept one. Raises OSError."""
+        `is_trusted`: whether a trusted key has signed a release with these files.
+        """
 
-    def first(self, models: Sequence[Manifest]) -> DevicePolicy | None:
-        """The policy with which the device starts. Raises DrlctlError if its configuration names one that it cannot use."""
+    def own(self, models: Sequence[Manifest]) -> DevicePolicy | None:
+        """The policy in the device's configuration, if there is one. Raises DrlctlError if the device cannot use it."""

@@ -11,6 +11,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache import Fingerprint, Question
 from drlctl.runtime.messages import Decision, Reused, Span, Status, Tier
 from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "beside", "overdue"]
@@ -56,7 +57,7 @@ class Task:
 
     request_id: int
     """Its local id."""
-    model: str
+    hosted: HostedModel
     sender: bytes
     """The client or node that gets the answer."""
     arrived_at_s: float
@@ -114,6 +115,11 @@ class Task:
     upstream_spans: tuple[Span, ...] = ()
     handover: Handover | None = None
     """Its transfer to a neighbour, at most one."""
+
+    @property
+    def model(self) -> str:
+        """The name of its model."""
+        return self.hosted.manifest.model
 
     @property
     def reuse_s(self) -> float:

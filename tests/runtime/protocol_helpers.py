@@ -26,6 +26,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
@@ -105,10 +106,11 @@ def server_of(
     neighbours: Sequence[Connection] = (),
     handover: HandoverConfig | None = None,
     trusts: Callable[[str], bool] = lambda address: False,
+    controller: str = "",
     **of_node: Any,
 ) -> ServerMachine:
     """An edge or a cloud. `of_node`: options of its NodeMachine."""
-    return ServerMachine(NodeMachine(identity, models, Peers(up, neighbours), down, **of_node), handover, trusts)
+    return ServerMachine(NodeMachine(identity, models, Peers(up, neighbours), down, **of_node), handover, trusts, controller)
 
 
 def device_of(
@@ -125,7 +127,8 @@ def device_of(
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
     of_node = {name: options.pop(name) for name in ("cache", "model_memory") if name in options}
-    node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), **of_node)
+    release = options.pop("release", None) or HeldRelease(None, models.in_use, options.pop("policy", None))
+    node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
         max_in_flight=max_in_flight, decision_budget_s=decision_budget_s, compute_power=compute_power, radio_power=radio_power
     )

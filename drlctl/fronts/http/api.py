@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from importlib import metadata as installed
@@ -24,7 +24,7 @@ from starlette.responses import Response
 from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs, metadata, read_request
 from drlctl.fronts.summary import findings, how_computed
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, similar_name, unknown_name
+from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, similar_name, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.serving.http_status import api_error
 from drlctl.system.answers import Answer, DeadlineMissed, InputRefused, Overloaded
@@ -66,11 +66,11 @@ class InferenceApi:
 
     def __init__(self) -> None:
         self._client: AsyncClient | None = None
-        self._models: Sequence[str] = ()
+        self._models: Collection[str] = ()
         self._held_bytes = 0
 
-    def open(self, client: AsyncClient, models: Sequence[str]) -> None:
-        """Pass requests for these models to the client from now on.  Any thread may call it."""
+    def open(self, client: AsyncClient, models: Collection[str]) -> None:
+        """Pass requests for these models to the client from now on.  A release may change them.  Any thread may call it."""
         self._models = models
         self._client = client
 
@@ -98,25 +98,25 @@ class InferenceApi:
         if self._client is None:
             raise _Refusal(503, "the device is starting")
         if path == "/v2/models":
-            return _json({"models": self._models})
+            return _json({"models": list(self._models)})
         if match is None:
-            return await _readiness(self._client, self._models[0])
-        manifest = await self._manifest(self._client, match["name"], match["version"])
+            return await _readiness(self._client, "")
+        version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
+        manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] is None)
         if is_inference:
             async with self._body(request) as body:
-                return await _infer(self._client, manifest, request, body)
+                return await _infer(self._client, manifest, version, request, body)
         if match["action"] == "ready":
             return await _readiness(self._client, manifest.model)
         return _json({"name": manifest.model, "platform": "drlctl", "max_batch_size": 0} if match["action"] else metadata(manifest))
 
-    async def _manifest(self, client: AsyncClient, name: str, version: str | None) -> Manifest:
-        """Clients that were written for a numbered repository of models ask for version 1, and get the served one."""
+    async def _manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
         if name not in self._models:
-            raise _Refusal(404, unknown_name("model", name[:100], self._models))
-        manifest = await client.describe(name)
-        if version not in (None, "1", manifest.version):
-            raise _Refusal(404, f"the device has only version {manifest.version} of {name}")
-        return manifest
+            raise _Refusal(404, unknown_name("model", name[:100], list(self._models)))
+        try:
+            return await client.describe(name, version, fresh=fresh)
+        except UnknownModel as exc:
+            raise _Refusal(404, str(exc)) from exc
 
     @asynccontextmanager
     async def _body(self, request: Request) -> AsyncIterator[bytearray]:
@@ -157,15 +157,19 @@ async def _readiness(client: AsyncClient, model: str) -> Response:
     return _json({"ready": True})
 
 
-async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body: bytearray) -> Response:
+async def _infer(client: AsyncClient, manifest: Manifest, version: str, request: Request, body: bytearray) -> Response:
+    """`version`: empty for any.  During a rollout, another one than that of `manifest` may answer then."""
     options = _options(request.query_params, manifest, is_query=True)
+    if version:
+        options["version"] = version
     json_bytes = _length(request, JSON_LENGTH)
     if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
         if not body:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
-        return _file_response(await client.infer(body, **options), manifest)
+        answer = await client.infer(body, **options)
+        return _file_response(answer, await _manifest_of(answer, manifest, client))
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
         raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")
@@ -178,9 +182,13 @@ async def _infer(client: AsyncClient, manifest: Manifest, request: Request, body
         answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
         answer = exc.answer
-        if len(answer.tensors) != len(manifest.output_names):
+        if not answer.tensors:
             raise
-    return _tensor_response(answer, manifest, asked)
+    return _tensor_response(answer, await _manifest_of(answer, manifest, client), asked)
+
+
+async def _manifest_of(answer: Answer, expected: Manifest, client: AsyncClient) -> Manifest:
+    return expected if answer.version == expected.version else await client.describe(answer.model, answer.version)
 
 
 def _options(given: Mapping[str, Any], manifest: Manifest, *, is_query: bool) -> RequestOptions:

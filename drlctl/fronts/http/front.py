@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection
 from pathlib import Path
 
 from drlctl.fronts.http.api import InferenceApi
@@ -24,7 +24,7 @@ class HttpFront:
         self.address = self._server.address
 
     def open(
-        self, device: str, models: Sequence[str], local: LocalLink | None = None, keys: Path | None = None, state: Path | None = None
+        self, device: str, models: Collection[str], local: LocalLink | None = None, keys: Path | None = None, state: Path | None = None
     ) -> None:
         """Pass requests for these models to a device of this host.
 

@@ -1,8 +1,9 @@
 """The controller daemon: sockets, signals and HTTP around `Supervisor`.
 
-    one thread    poll > up to BATCH messages, each: decode, read or decide, answer > tell the devices of a change > poll
-    SIGHUP        a worker thread loads and verifies the bundle; the loop swaps it in between two messages
-    each second   that thread looks for a new bundle of the learner
+    one thread    poll > up to BATCH messages, each: decode, read or decide, answer > tell the nodes of a change > poll
+    each second   look for an order of the operator, and for a new bundle of the learner; save the state of the rollout
+    SIGHUP        make a release of the served bundle
+    two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
     SIGTERM       reports not ready, answers queued messages, and stops when there are no more, or after the grace period
     again         stops at once
 
@@ -19,10 +20,8 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from types import FrameType
-from typing import Literal
 
 import msgspec
 import numpy as np
@@ -36,11 +35,11 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
-    BundleFound,
-    BundleQuery,
+    ChunkQuery,
     ControllerReport,
     DeviceReport,
     Message,
+    NodeReport,
     Observation,
     Ping,
     Pong,
@@ -52,13 +51,14 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen, is_wildcard
-from drlctl.serving.controller.bundle_source import BundleSource
+from drlctl.serving.controller.file_server import FileServer
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
-from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorder
 from drlctl.serving.controller.shares import TimeShares
+from drlctl.serving.controller.recorder import Recorder
+from drlctl.serving.controller.release_keeper import ReleaseKeeper
+from drlctl.serving.controller.release_source import ReleaseSource
 from drlctl.serving.controller.supervisor import Sender, Supervisor
-from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.http_status import PagesConfig
@@ -76,20 +76,20 @@ QUIET_S = 0.5
 """While stopping: time without questions after which no more are expected.  It is long enough for a peer on a busy host."""
 DRAIN_POLL_S = 0.02
 CHECK_S = 1.0
-"""Time between two looks for silent devices and for a learner's bundle."""
+"""Time between two looks for silent nodes and for new releases."""
 LOG_EVERY_S = 60.0
 MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
 REPORTED_DEVICES = 8
 """Most drifting or troubled devices that `drlctl status` is told about.  /status has all."""
 
-Author = Literal["operator", "learner"]
-
 
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Configuration of a daemon."""
 
-    bundle: Path
+    bundle: Path | None = None
+    site: Path | None = None
+    """The folder of a site, whose releases it serves in place of a bundle.  `keys` are then those of the site."""
     listen: str = "tcp://127.0.0.1:*"
     http: str = "127.0.0.1:0"
     """HOST:PORT of the status pages; empty for none."""
@@ -113,6 +113,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Stop when stdin is closed, so that the daemon does not outlive its launcher."""
 
     def __post_init__(self) -> None:
+        if (self.bundle is None) == (self.site is None):
+            raise InvalidConfig("a controller serves a bundle or a site: give either BUNDLE or --site")
         check_listen(self.listen, self.insecure, str(self.keys or ""))
         if not self.max_drift > 1:
             raise InvalidConfig(f"--max-drift must be a factor above 1, or inf for no limit, got {self.max_drift:g}")
@@ -130,40 +132,39 @@ class Daemon:
     def __init__(self, config: DaemonConfig, make_policy: Callable[[CostModel], Policy] | None = None) -> None:
         """`make_policy`: makes a policy of the user's own, which decides with the cost model of `config.bundle`.
 
-        Raises InvalidBundle or InvalidProfile before anything is bound.
+        Raises InvalidBundle, InvalidProfile or InvalidRelease before anything is bound.
         """
         if make_policy is not None and config.learning is not None:
             raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
+        if make_policy is not None and config.site is not None:
+            raise InvalidConfig("the releases of a site have bundles: give either --policy or --site")
         self._config = config
         self._page = ""
-        self._source = BundleSource(config.bundle, config.learning, config.keys, config.older, make_policy)
+        self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
         self.metrics = Metrics(self.ready)
-        loaded = self._source.operators()
         others = [load_cost_model(path, self._source.signers()) for path in config.cost_models]
         self._recorder = Recorder(config.learning) if config.learning is not None else None
-        self._supervisor = Supervisor(loaded, self.metrics, others, config.max_drift, self._recorder)
-        self._catalogue = decisions_digest(loaded.cost_model.decisions)
+        self._supervisor = Supervisor(self._source.first, self.metrics, others, config.max_drift, self._recorder)
         self._rollout = self._supervisor.rollout()
-        """As the devices were last told."""
-        self._sent_bundles: set[tuple[str, str]] = set()
-        """Device and digest, since the last check."""
+        """As the nodes were last told."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._waker = Waker()
-        self._loader = JobThread("reload", self._load_aside, self._waker.wake)
+        self._releases = ReleaseKeeper(self._source, self._supervisor, self.metrics, self._waker.wake, config.learning is not None)
+        self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._reload_wanted = False
         self._logged_at_s = -LOG_EVERY_S
-        self._last_reload: dict[str, str] | None = None
         self._stop_at_s: float | None = None
         self._ticked_at_s = self._heard_at_s = self._checked_at_s = time.monotonic()
-        self._source.remember(loaded)
 
     def run(self, announce: Callable[[dict[str, object]], None]) -> int:
         """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
         require_posix()
         with contextlib.ExitStack() as stack:
             stack.callback(self._waker.close)
-            stack.callback(self._loader.close)
+            stack.callback(self._source.close)
+            stack.callback(self._releases.close)
+            stack.callback(self._files.close)
             if self._recorder is not None:
                 stack.callback(self._recorder.close)
             stack.enter_context(self._signals())
@@ -174,6 +175,7 @@ class Daemon:
             self._page = _for_others(http.address) if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
+            self._releases.save()
             announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})
             stack.enter_context(notifying(self))
             gc.collect()
@@ -199,20 +201,25 @@ class Daemon:
             "live": self.live(),
             "pid": os.getpid(),
             **self._identity(),
-            "last_reload": self._last_reload,
+            "last_reload": self._releases.last_reload,
             "decisions": self.metrics.decisions.totals(),
             "answers": self.metrics.answers.totals(),
             "troubles": self._supervisor.troubles,
             "drift": msgspec.to_builtins(self._supervisor.drift),
-            "learning": self._supervisor.learning,
             "software": SOFTWARE_VERSION,
             "upgrades": self._other_versions.sentences(time.monotonic()),
+            "rollout": msgspec.to_builtins(self._supervisor.view),
         }
 
     def exposition(self) -> bytes:
         """The content of /metrics."""
         identity = self._identity()
-        self.metrics.bundle(Path(identity["bundle"]).name, identity["model"], identity["digest"], self._catalogue)
+        self.metrics.bundle(
+            Path(identity["bundle"]).name,
+            identity["model"],
+            identity["digest"],
+            decisions_digest(self._supervisor.loaded.cost_model.decisions),
+        )
         self.metrics.drift(self._supervisor.drift.values())
         self.metrics.troubled.set(len(self._supervisor.troubles))
         return self.metrics.exposition()
@@ -231,8 +238,10 @@ class Daemon:
                 self._waker.clear()
                 if self._reload_wanted:
                     self._reload_wanted = False
-                    self._loader.submit("operator")
-                self._use_loaded()
+                    self._releases.reload()
+                self._releases.take_loaded()
+                for answer in self._files.answers():
+                    self._send(router, *answer)
                 self._roll_out(router)
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
@@ -241,10 +250,9 @@ class Daemon:
 
     def _check(self) -> None:
         self._checked_at_s = self._ticked_at_s
-        self._sent_bundles.clear()
         self._supervisor.tick(self._ticked_at_s)
-        if self._config.learning is not None and not self._supervisor.is_testing:
-            self._loader.submit("learner")
+        self._releases.check()
+        self._releases.save()
 
     def _finished(self) -> bool:
         if self._stop_at_s is None:
@@ -291,8 +299,12 @@ class Daemon:
             self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
             self._send(router, peer, self._supervisor.rollout(sender))
             self._roll_out(router)
-        elif isinstance(message, BundleQuery) and not payload.specs:
-            self._send_bundle(router, sender, message.digest)
+        elif isinstance(message, NodeReport) and not payload.specs:
+            self._supervisor.read_node(sender, message, self._ticked_at_s)
+            self._send(router, peer, self._supervisor.rollout(sender))
+            self._roll_out(router)
+        elif isinstance(message, ChunkQuery) and not payload.specs:
+            self._files.ask(sender.device_id, peer, message)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
@@ -308,19 +320,17 @@ class Daemon:
                 self._logged_at_s = self._ticked_at_s
                 log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
-    def _send_bundle(self, router: Router, sender: Sender, digest: str) -> None:
-        """Send a bundle of the rollout, but at most once a second to a device.  One with an old rollout gets the next one anyway."""
-        files = self._supervisor.files(digest)
-        if files is not None and (sender.device_id, digest) not in self._sent_bundles:
-            self._sent_bundles.add((sender.device_id, digest))
-            self._send(router, sender.connection, BundleFound(digest=digest), [np.frombuffer(data, np.uint8) for data in files])
-
     def _roll_out(self, router: Router) -> None:
-        """Tell all devices at once if the policies or the turn have changed."""
-        if (rollout := self._supervisor.rollout()) != self._rollout:
-            self._rollout = rollout
-            for device in self._supervisor.devices.values():
-                self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
+        """Tell all nodes at once if the releases or the turn have changed.  Other releases are saved first."""
+        if (rollout := self._supervisor.rollout()) == self._rollout:
+            return
+        if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):
+            self._releases.save()
+            for connection in self._supervisor.holdings.servers():
+                self._send(router, connection, rollout)
+        self._rollout = rollout
+        for device in self._supervisor.devices.values():
+            self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
         software = [(device.name, device.report.software) for device in self._supervisor.devices.values()]
@@ -334,9 +344,9 @@ class Daemon:
             decisions=self.metrics.decisions.totals(),
             answers=self.metrics.answers.totals(),
             troubles=dict(list(self._supervisor.troubles.items())[:REPORTED_DEVICES]),
-            reload_error=self._last_reload["error"] if self._last_reload is not None else "",
+            reload_error=(self._releases.last_reload or {}).get("error", ""),
             drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
-            learning=self._supervisor.learning,
+            rollout=self._supervisor.view,
             page=self._page,
             software=SOFTWARE_VERSION,
             upgrades=self._other_versions.sentences(self._ticked_at_s),
@@ -386,61 +396,10 @@ class Daemon:
             self._stop_at_s = time.monotonic()
             self._waker.wake()
 
-    def _use_loaded(self) -> None:
-        """Use the bundles that the worker has loaded."""
-        while self._loader.done:
-            author, loaded = self._loader.done.popleft()
-            if author == "operator":
-                self._swap(loaded)
-            else:
-                self._offer(loaded)
-
-    def _swap(self, loaded: LoadedPolicy | DrlctlError) -> None:
-        try:
-            if isinstance(loaded, DrlctlError):
-                raise loaded
-            before = self._supervisor.operators
-            self._supervisor.replace(loaded)
-        except DrlctlError as exc:
-            self._reloaded("refused", str(exc))
-            log.warning("the new bundle is refused, the old one stays in use: %s", exc)
-        else:
-            self._source.remember(loaded)
-            self._reloaded("ok")
-            assert before.bundle is not None
-            assert loaded.bundle is not None
-            for line in loaded.bundle.other_origin(before.bundle.manifest.provenance.scenario, before.cost_model):
-                log.warning("%s", line)
-            log.info("now deciding with bundle %s", loaded.digest[:12])
-
-    def _offer(self, loaded: LoadedPolicy | DrlctlError) -> None:
-        try:
-            if isinstance(loaded, DrlctlError):
-                raise loaded
-            self._supervisor.offer(loaded)
-        except DrlctlError as exc:
-            self._supervisor.refuse(str(exc))
-        else:
-            self._source.remember(loaded, of_learner=True)
-
-    def _reloaded(self, result: str, error: str = "") -> None:
-        """Set the last reload in /status, and count it."""
-        self._last_reload = {"at": datetime.now(UTC).isoformat(timespec="seconds"), "result": result, "error": error}
-        self.metrics.reloads[result].inc()
-
-    def _load_aside(self, author: Author) -> tuple[Author, LoadedPolicy | DrlctlError] | None:
-        try:
-            loaded = self._source.operators() if author == "operator" else self._source.new_candidate(self._supervisor.operators)
-        except DrlctlError as exc:
-            return author, exc
-        except Exception as exc:  # noqa: BLE001  # serving goes on with any content of that folder
-            return author, InvalidBundle(f"the {author}'s bundle cannot be used: {type(exc).__name__}: {exc}")
-        return (author, loaded) if loaded is not None else None
-
     def _identity(self) -> dict[str, str]:
         loaded = self._supervisor.loaded
-        config = self._config
-        path = config.bundle if loaded is self._supervisor.operators or config.learning is None else config.learning / CANDIDATE_NAME
+        is_learners = loaded.stored is not None and loaded.stored.release.author == "learner"
+        path = self._config.site or (self._source.folder.path if is_learners else self._config.bundle)
         return {"bundle": str(path), "digest": loaded.digest, "model": loaded.cost_model.model}
 
 

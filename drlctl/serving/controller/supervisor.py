@@ -1,6 +1,6 @@
-"""The daemon's feedback loop: it names the policies of the devices, reads their reports, watches drift, and tests a learner's policies.
+"""The daemon's feedback loop: it names the releases of the nodes, reads their reports, watches drift, and tests candidates.
 
-    report      --> drift, trial, recorder, metrics, live page --> rollout: the policy in use, a candidate, and whose turn it is
+    report      --> drift, trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
     observation --> the policy in use; during drift, the corrected queue price
 
 Devices decide with bundles themselves, and their reports say what they did.  They send observations only if they have no bundle for a
@@ -14,41 +14,43 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import BundleFiles
-from drlctl.envs import objective
-from drlctl.envs.cost.comparison import RequestComparer, plain_state
+from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
-    Decided,
-    Decision,
-    DecisionOrigin,
     DeviceReport,
     Drift,
-    Ended,
+    NodeReport,
     Observation,
-    Outcome,
     Rollout,
+    RolloutView,
 )
+from drlctl.serving.controller.candidate import Candidate, Deployed
 from drlctl.serving.controller.history import DecisionBasis, History
+from drlctl.serving.controller.holdings import Holdings
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
-from drlctl.serving.controller.trial import Trial, Verdict
+from drlctl.serving.controller.trial import TrialState, Verdict
 from drlctl.serving.decisions import GuardedPolicy, LoadedPolicy, Reply
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
+from drlctl.serving.site.releases import NUM_KEPT, RolloutState, Way
 
 MAX_DEVICES = 256
 """Further devices get the policy, but their reports are not read."""
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
+MAX_NAMED = 3
+"""Most nodes in a sentence."""
 
 
 class Sender(NamedTuple):
@@ -88,26 +90,8 @@ class ReportingDevice:
         return (replace(policy, controller="connected") if policy.controller == "unreachable" else policy).trouble
 
 
-@dataclass(slots=True)
-class _Deployed:
-    """A policy, and the drift of each device from it."""
-
-    policy: GuardedPolicy
-    comparison: RequestComparer
-    watches: dict[str, DriftWatch] = field(default_factory=dict)
-
-    @property
-    def loaded(self) -> LoadedPolicy:
-        return self.policy.loaded
-
-
-class _Candidate(NamedTuple):
-    deployed: _Deployed
-    trial: Trial
-
-
 class Supervisor:
-    """Chooses the policies of the devices, by what they report.  Times are those of `time.monotonic`."""
+    """Chooses the releases of the nodes, by what they report.  Times are those of `time.monotonic`."""
 
     def __init__(
         self,
@@ -122,10 +106,12 @@ class Supervisor:
         self._others = others
         self._max_drift = max_drift
         self._recorder = recorder
-        self._operators = self._present = self._deploy(loaded)
-        """The operator's policy prices all requests, so that a learner cannot flatter its own."""
-        self._candidate: _Candidate | None = None
+        self._present = self._deploy(loaded)
+        self._candidate: Candidate | None = None
+        self._earlier: tuple[int, ...] = ()
+        """As in RolloutState."""
         self._last_verdict = ""
+        self.holdings = Holdings()
         self.devices: dict[str, ReportingDevice] = {}
         """By `Sender.device_id`."""
         self.history = History()
@@ -136,11 +122,6 @@ class Supervisor:
         return self._present.loaded
 
     @property
-    def operators(self) -> LoadedPolicy:
-        """The policy with which the daemon was started or reloaded."""
-        return self._operators.loaded
-
-    @property
     def drift(self) -> dict[str, tuple[Drift, ...]]:
         """The drift from the policy in use, by the name of the device."""
         watches = self._present.watches.copy()
@@ -148,16 +129,36 @@ class Supervisor:
 
     @property
     def is_testing(self) -> bool:
-        """Whether a candidate is in the shadow or on trial."""
+        """Whether there is a candidate."""
         return self._candidate is not None
 
     @property
-    def learning(self) -> str:
-        """The state of the learner's latest candidate in words; empty if there was none."""
-        if (candidate := self._candidate) is None:
-            return self._last_verdict
-        place = "in the shadow" if candidate.trial.phase == "shadow" else "on trial"
-        return f"{_named(candidate)} is {place}: {candidate.trial.progress:.0%} done"
+    def view(self) -> RolloutView:
+        """The releases, and who runs them."""
+        if self.loaded.stored is None:
+            return RolloutView()
+        present = self._present.release
+        candidate = self._candidate
+        number = candidate.number if candidate is not None else 0
+        return RolloutView(
+            present=present.number,
+            label=present.label,
+            candidate=number,
+            phase=candidate.phase if candidate is not None else "none",
+            news=self._progress(candidate) if candidate is not None else self._last_verdict,
+            nodes=self.holdings.shown(present.number, number),
+            num_nodes=len(self.holdings.reports),
+        )
+
+    def _progress(self, candidate: Candidate) -> str:
+        if candidate.trial is None:
+            late = [node.name for node in self.holdings.without(candidate.number)]
+            more = f" and {len(late) - MAX_NAMED} more" if len(late) > MAX_NAMED else ""
+            return f"{candidate.name} is being fetched" + (f": it waits for {', '.join(late[:MAX_NAMED])}{more}" if late else "")
+        place = "in the shadow" if candidate.phase == "shadow" else "on trial"
+        return f"{candidate.name} is {place}: {candidate.trial.progress:.0%} done" + (
+            "" if candidate.has_requests else "; it waits for requests"
+        )
 
     @property
     def troubles(self) -> dict[str, str]:
@@ -167,20 +168,15 @@ class Supervisor:
     # ------------------------------------------------------------ rollouts, questions and reports
 
     def rollout(self, sender: Sender | None = None) -> Rollout:
-        """The policies for a device; without `sender`, for one that takes part in trials."""
+        """The releases for a node; without `sender`, for a device that takes part in trials."""
         present = self.loaded.ref(self._max_drift)
         if (candidate := self._candidate) is None:
             return Rollout(present=present)
-        turn = candidate.trial.turn
+        turn = candidate.trial.turn if candidate.trial is not None else None
         if sender is not None:
-            watch = candidate.deployed.watches.get(sender.device_id)
-            turn = candidate.trial.turn_of(self.devices[sender.device_id].name) if watch is not None and not watch.beyond else None
+            device = self.devices.get(sender.device_id)
+            turn = candidate.turn_of(sender.device_id, device.name) if device is not None else None
         return Rollout(present=present, candidate=candidate.deployed.loaded.ref(self._max_drift), turn=turn)
-
-    def files(self, digest: str) -> BundleFiles | None:
-        """The files of a bundle of the rollout; None for another digest."""
-        deployed = self._find(digest)
-        return deployed.loaded.bundle.files if deployed is not None and deployed.loaded.bundle is not None else None
 
     def answer(self, sender: Sender, observation: Observation) -> Reply:
         """Decide one request of a device."""
@@ -195,6 +191,8 @@ class Supervisor:
         wanted = sender.bound_name or report.name
         name = known.name if known is not None and known.name == wanted else self._free_name(wanted, device_id)
         self.devices[device_id] = device = ReportingDevice(name, sender, report, at_s)
+        forget_at_s = at_s + SILENT_S + (IDLE_PERIOD_S if report.is_idle else 0.0)
+        self.holdings.read(device_id, sender.connection, NodeReport(name=wanted, tier="device", release=report.release), forget_at_s)
         if device.trouble and (known is None or not known.trouble):
             self._tell("a device does not decide as it should", "reason", f"{name} {device.trouble}", "warning", name)
         with np.errstate(all="ignore"):  # devices may report any number
@@ -202,34 +200,44 @@ class Supervisor:
             self._count(device_id)
         self._advance(at_s)
 
+    def read_node(self, sender: Sender, report: NodeReport, at_s: float) -> None:
+        """Take in the report of a server, or of a node that is starting."""
+        self.holdings.read(sender.device_id, sender.connection, replace(report, name=sender.bound_name or report.name), at_s + SILENT_S)
+        self._advance(at_s)
+
     def tick(self, at_s: float) -> None:
-        """Forget silent devices, and let the time of a trial pass."""
+        """Forget silent nodes, and let the time of a trial pass."""
+        self.holdings.tick(at_s)
         for device_id, device in list(self.devices.items()):
             if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
                 self._tell("a device is silent", "device", self.devices.pop(device_id).name, "warning")
-                for deployed in (self._operators, *self._watched()):
+                for deployed in self._watched():
                     deployed.watches.pop(device_id, None)
         self._advance(at_s)
 
     def _advance(self, at_s: float) -> None:
         if (candidate := self._candidate) is None:
             return
-        phase = candidate.trial.phase
-        candidate.trial.advance((device.name for device in self.devices.values()), at_s)
-        if candidate.trial.verdict is not None:
-            self._conclude(candidate, candidate.trial.verdict)
-        elif candidate.trial.phase != phase:
-            self._tell("a candidate is on trial", "digest", candidate.deployed.loaded.digest[:12])
+        phase = candidate.phase
+        candidate.notice_time(at_s)
+        if candidate.trial is not None:
+            candidate.trial.advance((device.name for device in self.devices.values()), at_s)
+            if candidate.trial.verdict is not None:
+                self._conclude(candidate, candidate.trial.verdict)
+        elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.way == "back"):
+            self._begin(candidate)
+        if phase == "shadow" and candidate.phase == "trial":
+            self._tell("a candidate is on trial", "release", candidate.name)
 
     def _free_name(self, name: str, device_id: str) -> str:
         """A device that has connected again gets its name back when its old connection is forgotten."""
         taken = {device.name for other, device in self.devices.items() if other != device_id}
         return next(free for free in itertools.chain([name], (f"{name} ({n})" for n in itertools.count(2))) if free not in taken)
 
-    def _watched(self) -> list[_Deployed]:
+    def _watched(self) -> list[Deployed]:
         return [self._present, *([self._candidate.deployed] if self._candidate is not None else [])]
 
-    def _find(self, digest: str) -> _Deployed | None:
+    def _find(self, digest: str) -> Deployed | None:
         return next((deployed for deployed in self._watched() if deployed.loaded.digest == digest), None)
 
     def _compare(self, device_id: str) -> None:
@@ -247,11 +255,14 @@ class Supervisor:
         device = self.devices[device_id]
         origins = device.report.origins_by_id
         now_s = time.time()
+        candidate = self._candidate
         recorded = []
         for ended in device.report.ended:
-            cost = self._operators.comparison.cost(ended)
+            origin = origins.get(ended.request_id)
+            cost = candidate.cost(ended, origin) if candidate is not None and origin is not None else None
+            cost = self._present.comparison.cost(ended) if cost is None else cost
             self._metrics.cost.observe(cost)
-            if (origin := origins.get(ended.request_id)) is None:
+            if origin is None:
                 self.history.add(device.name, ended, cost)
                 continue
             self._metrics.decisions.count(ended.decided_by, origin.reason)
@@ -259,10 +270,10 @@ class Supervisor:
             is_for_policy = origin.observation.model == self._present.policy.model
             basis = DecisionBasis(deployed.loaded, deployed.watches[device_id].rule.cost_model) if deployed and is_for_policy else None
             self.history.add(device.name, ended, cost, origin, basis)
-            if not is_for_policy:
+            if candidate is not None:
+                candidate.count(device_id, device.name, ended, origin, cost, device.heard_at_s)
+            if not is_for_policy or not self.loaded.cost_model.fits_version(origin.observation.version):
                 continue
-            if self._candidate is not None:
-                self._test(self._candidate, device_id, ended, origin, cost)
             recorded.append(
                 Recorded(
                     at_s=now_s - origin.age_s,
@@ -278,69 +289,85 @@ class Supervisor:
         if self._recorder is not None:
             self._recorder.add(recorded)
 
-    def _test(self, candidate: _Candidate, device_id: str, ended: Ended, origin: DecisionOrigin, cost: float) -> None:
-        """Count a request for the shadow or the trial."""
-        is_of_candidate = ended.decided_by == "policy" and origin.digest == candidate.deployed.loaded.digest
-        name = self.devices[device_id].name
-        candidate.trial.reported(name, origin.turn, cost, has_failed=ended.status != "ok", is_of_candidate=is_of_candidate)
-        if candidate.trial.is_shadowing(name) and origin.reason in ("policy", "drift") and ended.decision is not None:
-            self._shadow(candidate, device_id, origin.observation, ended.decision)
+    # ------------------------------------------------------------ changing the release
 
-    # ------------------------------------------------------------ changing the policy
+    def offer(self, loaded: LoadedPolicy, way: Way = "trial", trial: TrialState | None = None) -> None:
+        """Bring a release into use, in place of any other candidate.  `trial`: from before a restart.
 
-    def replace(self, loaded: LoadedPolicy) -> None:
-        """Use a new policy of the operator at once, also in place of a learner's.  Raises InvalidBundle as `check_successor`."""
-        self.operators.check_successor(loaded)
-        self._operators = self._present = self._deploy(loaded)
-        self._candidate = None
-        self._last_verdict = ""
-        self.history.note(f"the operator's policy {loaded.digest[:12]} is in use")
-
-    def offer(self, loaded: LoadedPolicy) -> None:
-        """Begin to test a learner's policy.  Raises InvalidBundle as `check_candidate`."""
-        self.loaded.check_candidate(loaded)
-        miss = Outcome(request_id=0, status="deadline", deadline_s=loaded.cost_model.deadline_s)
-        self._candidate = _Candidate(self._deploy(loaded), Trial(objective.cost(loaded.cost_model.objective, miss)))
-        self._tell("a candidate is in the shadow", "digest", loaded.digest[:12])
-
-    def refuse(self, reason: str) -> None:
-        """A learner's policy cannot be tested."""
-        self._metrics.candidates["refused"].inc()
-        self._last_verdict = self._tell("a candidate is refused", "reason", reason, "warning")
-
-    def _deploy(self, loaded: LoadedPolicy) -> _Deployed:
-        return _Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model))
-
-    def _shadow(self, candidate: _Candidate, device_id: str, observation: Observation, given: Decision) -> None:
-        """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""
-        rule = self._present.watches[device_id].rule
-        if given not in rule.cost_model:  # the device has another policy
+        Raises InvalidBundle as `check_candidate`, and InvalidRelease, if it is a learner's that does not fit the present one.
+        """
+        candidate = Candidate(self._deploy(loaded), self._present, way, trial)
+        if candidate.is_learners and way == "trial":
+            self.loaded.check_candidate(loaded)
+            if self._candidate is not None or candidate.has_new_models:
+                raise InvalidRelease("the operator's release comes first")
+        self._withdraw()
+        if candidate.number == self._present.release.number:
             return
-        own = candidate.deployed.policy.answer(observation, candidate.deployed.watches[device_id], may_correct=False)
-        costs = rule.predictor.run(plain_state(observation)).cost[:, 0].tolist()
-        own_cost = None
-        if isinstance(own.message, Decided) and own.reason != "non_finite":
-            own_cost = costs[rule.cost_model.find(own.message.decision)]
-        is_drifting = bool(candidate.deployed.watches[device_id].beyond)
-        candidate.trial.shadowed(self.devices[device_id].name, costs[rule.cost_model.find(given)], own_cost, is_drifting=is_drifting)
+        self._candidate = candidate
+        if candidate.trial is None and candidate.has_new_models:
+            self._tell("a candidate is being fetched", "release", candidate.name)
+        elif candidate.trial is None:
+            self._begin(candidate)
 
-    def _conclude(self, candidate: _Candidate, verdict: Verdict) -> None:
+    def refuse(self, name: str, reason: str, *, is_ordered: bool = False) -> None:
+        """The release that is called so cannot be used.  If the operator has ordered it, an earlier candidate is not wanted either."""
+        if is_ordered:
+            self._withdraw()
+        self._metrics.candidates["refused"].inc()
+        self._last_verdict = f"{name} is refused: {reason}"
+        self._tell("a candidate is refused", "reason", f"{name}: {reason}", "warning")
+
+    def state(self, order_id: int) -> RolloutState:
+        """What `restore` and `offer` need after a restart."""
+        state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view)
+        if (candidate := self._candidate) is None:
+            return state
+        trial = msgspec.json.encode(candidate.trial.state if candidate.trial is not None else None)
+        return replace(state, way=candidate.way, trial=msgspec.Raw(trial))
+
+    def restore(self, state: RolloutState) -> None:
+        """Go on from before a restart."""
+        self._earlier = state.earlier
+        self._last_verdict = "" if state.view.candidate else state.view.news
+
+    def _deploy(self, loaded: LoadedPolicy) -> Deployed:
+        return Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model))
+
+    def _begin(self, candidate: Candidate) -> None:
+        """The nodes have its models."""
+        if candidate.way == "trial":
+            candidate.begin_trial()
+            self._tell(f"a candidate is {'in the shadow' if candidate.phase == 'shadow' else 'on trial'}", "release", candidate.name)
+        else:
+            self._use(candidate)
+            self._end(candidate, "in use", "a rollback was ordered" if candidate.way == "back" else "it needed no trial")
+
+    def _withdraw(self) -> None:
+        if self._candidate is not None:
+            self._end(self._candidate, "withdrawn", "the operator has ordered another one")
+
+    def _conclude(self, candidate: Candidate, verdict: Verdict) -> None:
         if verdict.result == "accepted":
-            self._present = candidate.deployed
-        result = verdict.result.replace("_", " ")
-        digest = candidate.deployed.loaded.digest[:12]
-        self._last_verdict = f"{_named(candidate)} is {result}: {verdict.reason}"
-        self._candidate = None
+            self._use(candidate)
         self._metrics.candidates[verdict.result].inc()
+        self._end(candidate, verdict.result.replace("_", " "), verdict.reason, "info" if verdict.result == "accepted" else "warning")
+
+    def _use(self, candidate: Candidate) -> None:
+        if candidate.way == "back":
+            self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
+        else:
+            self._earlier = (*self._earlier, self._present.release.number)[-NUM_KEPT:]
+        self._present = candidate.deployed
+
+    def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:
+        self._last_verdict = f"{candidate.name} is {result}: {reason}"
+        self._candidate = None
         self.history.note(self._last_verdict)
-        log_state(f"a candidate is {result}", {"digest": digest, "reason": verdict.reason}, "info" if result == "accepted" else "warning")
+        log_state(f"a candidate is {result}", {"release": candidate.name, "reason": reason}, level)
 
     def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> str:
         """Put a change into the log and on the page, and return it as a sentence.  `device`: the one that has caused it."""
         log_state(text, {name: value}, level)
         self.history.note(f"{text}: {value}", device)
         return f"{text}: {value}"
-
-
-def _named(candidate: _Candidate) -> str:
-    return f"candidate {candidate.deployed.loaded.digest[:12]}"

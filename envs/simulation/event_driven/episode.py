@@ -177,8 +177,9 @@ class EventEpisode:
         now_s = self._clock.now_s
         scenario = self._constants.scenario
         expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
+        hosted = self._device.node.models.find(scenario.model)
         request = DeviceRequest(
-            task=Task(request_id=request_id, model=scenario.model, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
+            task=Task(request_id=request_id, hosted=hosted, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
             submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
             difficulty=self._constants.difficulty_of(self._client.inputs[request_id].example),
         )

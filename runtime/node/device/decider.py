@@ -1,8 +1,8 @@
 """The decider of a device: it gets each request a decision, and reports the ended requests.
 
-    the device has a learned policy for the model    that policy decides at once (policies.py)
-    else, it has a controller                        it asks, and waits for the answer within a budget
-    else, or if neither gives a valid decision       the fallback decides
+    the request's release has a policy for its model    that policy decides at once (policies.py)
+    else, the device has a controller                   it asks, and waits for the answer within a budget
+    else, or if neither gives a valid decision          the fallback decides
 
 A client's episode may name another controller, or the client itself, which is then always asked. Only the requests of the device's own
 controller are reported (runtime/protocol/reports/feedback.py).
@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import (
-    BundleFound,
     Decided,
     DecidedBy,
     Decision,
@@ -38,7 +37,7 @@ from drlctl.runtime.messages import (
     client_of,
 )
 from drlctl.runtime.node.device.hedging import device_only
-from drlctl.runtime.node.device.policies import Assigned, Policies
+from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.clients import KnownClient
@@ -83,7 +82,7 @@ class _Lateness:
 class Decider:
     """Gets the device's `requests` decided. `controller`: address of the device's own controller; empty for none.
 
-    `policy`: the one with which the device starts. `fallback`: for the first model, while there is no policy.
+    `fallback`: for the first model, while there is no policy.
     `budget_s`: the wait for a decision. `max_retries`: requests that may be tried again at once, such as all that a lost tier had.
     """
 
@@ -92,23 +91,20 @@ class Decider:
         node: NodeMachine,
         requests: Mapping[int, DeviceRequest],
         controller: str,
-        policy: DevicePolicy | None,
         fallback: Fallback | None,
         budget_s: float,
         max_retries: int,
     ) -> None:
         self.fallback = fallback
-        self.policies = Policies(controller.encode(), policy)
+        self.policies = Policies(node.releases)
         self._node = node
         self._requests = requests
         self._controller = controller.encode()
-        self._is_connected = False
-        """Whether the own controller has answered on the present connection."""
         self._budget_s = budget_s
         self._max_retries = self._retries = float(max_retries)
         self._lateness = defaultdict[bytes, _Lateness](_Lateness)
         self._timeouts: list[tuple[float, int]] = []
-        self._feedback = Feedback() if controller or policy is not None or fallback is not None else None
+        self._feedback = Feedback() if controller or self.policies.present is not None or fallback is not None else None
         self._reported: object = None
         """The state in the last report. An idle device reports a change at once."""
 
@@ -117,9 +113,9 @@ class Decider:
         task = request.task
         task.state = "deciding"
         request.asked_at_s = at_s
-        if not self._has_episode(task.request_id) and (assigned := self.policies.assign(task.model)) is not None:
-            return [self._by_policy(request, observation, assigned)]
-        request.origin = DecisionOrigin(observation=observation, reason="late_controller")
+        if request.policy is not None and not self._has_episode(task.request_id):
+            return [self._by_policy(request, observation, request.policy)]
+        request.origin = DecisionOrigin(observation=observation, reason="late_controller", turn=request.turn)
         if controller := self._controller_of(task.request_id):
             question = Send(target="controller", peer=controller, message=observation, request_id=task.request_id)
             if self._lateness[controller].num_strikes >= CONTROLLER_STRIKES:
@@ -131,10 +127,10 @@ class Decider:
         heapq.heappush(self._timeouts, (at_s + self._budget_s, task.request_id))
         return [question]
 
-    def _by_policy(self, request: DeviceRequest, observation: Observation, assigned: Assigned) -> Chosen:
-        assigned.policy.fallback.follow(self._node.speeds)
-        decision, reason, request.deciding_s = assigned.policy.decide(observation)
-        request.origin = DecisionOrigin(observation=observation, reason=reason, digest=assigned.policy.ref.digest, turn=assigned.turn)
+    def _by_policy(self, request: DeviceRequest, observation: Observation, policy: DevicePolicy) -> Chosen:
+        policy.fallback.follow(self._node.speeds)
+        decision, reason, request.deciding_s = policy.decide(observation)
+        request.origin = DecisionOrigin(observation=observation, reason=reason, digest=policy.digest, turn=request.turn)
         if reason != "policy":
             self._node.counters[reason] += 1
         if decision is None or not self._is_valid(request, decision):
@@ -193,22 +189,20 @@ class Decider:
 
     def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason, otherwise: Decision | None = None) -> Chosen:
         """The fallback's decision. Without one for the model, and after two losses, it is `otherwise`, or else everything on the device."""
-        model = request.task.model
-        if (fallback := self._fallback_for(model)) is not None and request.num_losses < 2:
+        if (fallback := self._fallback_for(request)) is not None and request.num_losses < 2:
             decision = fallback(observation)
             if self._is_valid(request, decision):
                 return by_fallback(request, decision, reason)
-        return by_fallback(request, otherwise or device_only(self._node.models.find(model)), reason)
+        return by_fallback(request, otherwise or device_only(request.task.hosted.manifest), reason)
 
-    def _fallback_for(self, model: str) -> Fallback | None:
-        present = self.policies.present
-        if present is not None and present.model == model:
-            return present.fallback
-        return self.fallback if model == self._node.models.names[0] else None
+    def _fallback_for(self, request: DeviceRequest) -> Fallback | None:
+        if request.policy is not None:
+            return request.policy.fallback
+        return self.fallback if request.task.model == self._node.models.names[0] else None
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         try:
-            check_decision(self._node.models.find(request.task.model), decision, request.max_similarity, self._node.counters)
+            check_decision(request.task.hosted.manifest, decision, request.max_similarity, self._node.counters)
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
@@ -260,20 +254,17 @@ class Decider:
         client = self._node.clients.get(client_of(request_id))
         return client.peer if client is not None and client.decides else None
 
-    def on_policy_message(self, event: Received, message: Rollout | BundleFound) -> list[Instruction]:
-        """Take a message about policies. Only the device's own controller gives it any."""
+    def on_rollout(self, event: Received, rollout: Rollout) -> list[Instruction]:
+        """Follow a rollout. Only the device's own controller gives it releases."""
         if event.peer != self._controller:
             self._node.counters["unexpected"] += 1
             return []
-        self._is_connected = True
-        if isinstance(message, Rollout):
-            return self.policies.on_rollout(message, event.at_s)
-        return self.policies.on_found(message, event.payload, event.at_s)
+        return self._node.releases.on_rollout(rollout, event.at_s)
 
     def on_connection(self, event: ConnectionChanged) -> None:
-        """Report at once on a new connection to the own controller, which answers with its policies."""
+        """Report at once on a new connection to the own controller, which answers with its releases."""
         if event.peer == self._controller and event.change != "moving":
-            self._is_connected = False
+            self._node.releases.is_connected = False
             if event.change == "opened":
                 self._lateness.pop(event.peer, None)
                 self.report_at(event.at_s)
@@ -296,10 +287,10 @@ class Decider:
     def view(self) -> PolicyView:
         """How the device gets its decisions."""
         present = self.policies.present
-        view = PolicyView(digest=present.ref.digest if present is not None else "", error=self.policies.error)
+        view = PolicyView(digest=present.digest if present is not None else "", error=self._node.releases.view.error)
         if not self._controller:
             return view
-        if not self._is_connected:
+        if not self._node.releases.is_connected:
             return replace(view, controller="unreachable")
         is_late = present is None and self._lateness[self._controller].num_strikes >= CONTROLLER_STRIKES
         return replace(view, controller="too late" if is_late else "connected")
@@ -325,7 +316,7 @@ class Decider:
             request = self._awaiting(request_id)
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 out += self.on_missed(request_id, "decision_timeouts")
-        if is_idle and self._reported != (state := (len(self._node.telemetry(at_s)), self.view)):
+        if is_idle and self._reported != (state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view)):
             self._reported = state
             self.report_at(at_s)
         while self._feedback is not None and self._feedback.is_due(at_s):
@@ -345,9 +336,11 @@ class Decider:
             policy=self.view,
             is_idle=is_idle,
             software=now.software,
+            release=now.release,
         )
         for policy in self.policies.held:
             policy.fallback.read(report, at_s)
-        if self.fallback is not None and self._fallback_for(self._node.models.names[0]) is self.fallback:
+        present = self.policies.present
+        if self.fallback is not None and (present is None or present.model != self._node.models.names[0]):
             self.fallback.read(report, at_s)
         return [Send(target="controller", peer=self._controller, message=report)] if self._controller else []

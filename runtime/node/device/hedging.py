@@ -20,6 +20,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.task import Task
 
 LEAST_ACCURACY_SHARE = 0.8
@@ -85,16 +86,16 @@ class Hedging:
     def backup(self, task: Task, at_s: float) -> Decision:
         """The decision with which the device computes a request that should have been answered from above."""
         wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
-        return self._backups_of(task.model)[choose_backup(self._times_s(task.model), wait_s, task.expires_at_s - at_s)]
+        return self._backups_of(task.hosted)[choose_backup(self._times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
 
-    def _backups_of(self, model: str) -> tuple[Decision, ...]:
-        if model not in self._backups:
-            self._backups[model] = backup_decisions(self._node.models.find(model))
-        return self._backups[model]
+    def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
+        if hosted.key not in self._backups:
+            self._backups[hosted.key] = backup_decisions(hosted.manifest)
+        return self._backups[hosted.key]
 
-    def _times_s(self, model: str) -> list[float]:
+    def _times_s(self, hosted: HostedModel) -> list[float]:
         scheduler = self._node.scheduler
-        return [scheduler.pace.last * scheduler.expected_s(decision) for decision in self._backups_of(model)]
+        return [scheduler.pace.last * scheduler.expected_s(hosted, decision) for decision in self._backups_of(hosted)]
 
     def sent(self, request: DeviceRequest, at_s: float) -> None:
         """The request's work is on the uplink. A request whose client has decided it is left alone."""
@@ -104,8 +105,8 @@ class Hedging:
             return
         backlogs_s = zip(up.backlogs_s, request.computes_on[1:], strict=False)
         wait_s = up.wait_s(at_s) + sum(backlog_s for backlog_s, computes in backlogs_s if computes)
-        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.decision)
-        request.hedge_at_s = hedge_at_s(expected_at_s, self._times_s(task.model)[-1], task.expires_at_s)
+        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision)
+        request.hedge_at_s = hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s)
         self.next_tick_at_s = min(self.next_tick_at_s, request.hedge_at_s)
 
     def take_overdue(self, at_s: float) -> DeviceRequest | None:
@@ -118,7 +119,7 @@ class Hedging:
             request.hedge_at_s = math.inf
             task = request.task
             wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
-            if task.state == "above" and may_begin(wait_s, self._times_s(task.model)[-1], task.expires_at_s - at_s):
+            if task.state == "above" and may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s):
                 self._keep_waiting(request)
                 return request
         return None

@@ -9,6 +9,7 @@ import msgspec
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Status, Submit, client_of
+from drlctl.runtime.node.device.policies import Assigned
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Inspect, Inspected, Received
@@ -29,10 +30,10 @@ class Intake:
         self._shares = node.identity.tenancy.bounds(max_in_flight)
         self._difficulty = difficulty
 
-    def refusal(self, submit: Submit, payload: Payload) -> tuple[Status, str] | None:
-        """The status and the reason if the device does not accept the request."""
+    def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
+        """The status and the reason if the device does not accept the request. `assigned`: None without its version."""
         try:
-            self._check(submit, payload)
+            self._check(submit, payload, assigned)
         except InvalidInput as exc:
             return "bad_input", str(exc)
         if self._node.is_stopping:
@@ -46,14 +47,14 @@ class Intake:
             return "overload", f"tenant {submit.tenant!r} has its share of requests in flight already"
         return None
 
-    def _check(self, submit: Submit, payload: Payload) -> None:
-        manifest = self._node.models.find(submit.model)
-        version = self._node.models.versions[submit.model]
-        if submit.version and submit.version != version:
+    def _check(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> None:
+        if assigned is None:
+            version = self._node.models.find(submit.model).version
             raise InvalidInput(
                 f"the device has version {version} of {submit.model}, but the client expects {submit.version};"
                 " connect again to use the device's version"
             )
+        manifest = assigned.hosted.manifest
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
         if self._node.identity.tenancy.lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
@@ -74,11 +75,11 @@ class Intake:
             return True
         return self._node.pipeline.usage.of(tenant).num_requests < self._shares[self._node.identity.tenancy.lane(tenant)]
 
-    def accept(self, request_id: int, submit: Submit, event: Received) -> DeviceRequest:
+    def accept(self, request_id: int, submit: Submit, event: Received, assigned: Assigned) -> DeviceRequest:
         """The request with this local id. Its task is in the node's pipeline, which enforces the deadline."""
         task = Task(
             request_id=request_id,
-            model=submit.model,
+            hosted=assigned.hosted,
             sender=event.peer,
             arrived_at_s=event.at_s,
             expires_at_s=event.at_s + max(0.0, submit.deadline_s - submit.waited_s),
@@ -87,17 +88,19 @@ class Intake:
             fresh=submit.fresh,
         )
         self._node.pipeline.accept(task)
-        manifest = self._node.models.find(submit.model)
+        manifest = assigned.hosted.manifest
         is_file = manifest.is_file(event.payload.specs)
         return DeviceRequest(
             task=task,
             submit=submit,
+            policy=assigned.policy,
+            turn=assigned.turn,
             input=event.payload if submit.decision is None else NO_PAYLOAD,
             file_bytes=task.input_bytes if is_file else 0,
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
             max_similarity=self._max_similarity(submit),
-            stream=StreamName(client_of(request_id), submit.tenant, submit.model, submit.stream) if submit.stream else None,
+            stream=StreamName(client_of(request_id), submit.tenant, assigned.hosted.key, submit.stream) if submit.stream else None,
         )
 
     def inspection(self, request: DeviceRequest) -> Inspect | None:

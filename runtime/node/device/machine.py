@@ -37,15 +37,13 @@ from drlctl.runtime.protocol.events import (
     Event,
     Inspected,
     Instruction,
-    PolicyLoaded,
-    PolicySaved,
     Received,
     Send,
     Tick,
     Undelivered,
 )
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
-from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
+from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, Streams
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost
 from drlctl.runtime.topology import Topology
@@ -74,7 +72,6 @@ class DeviceMachine:
         *,
         edges: EdgeChoice | None = None,
         controller: str = "",
-        policy: DevicePolicy | None = None,
         fallback: Fallback | None = None,
         streams: Streams | None = None,
         difficulty: Mapping[str, DifficultyPredictor] | None = None,
@@ -93,7 +90,7 @@ class DeviceMachine:
         self._is_idle = False
         self.intake = Intake(node, topology.max_in_flight, streams, difficulty or {})
         self.observer = Observer(node, self.requests, self._radio)
-        self.decider = Decider(node, self.requests, controller, policy, fallback, topology.decision_budget_s, topology.max_in_flight)
+        self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight)
         self.hedging = Hedging(node, self.requests)
         self._hedges = topology.hedge
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
@@ -131,10 +128,6 @@ class DeviceMachine:
                 return self._on_inspected(event)
             case Undelivered(target="controller"):
                 return self.decider.on_missed(event.request_id, "undelivered_controller") if event.request_id >= 0 else []
-            case PolicyLoaded():
-                return self.decider.policies.on_loaded(event)
-            case PolicySaved():
-                return self.decider.policies.on_saved(event)
             case ConnectionChanged(source="controller"):
                 self.decider.on_connection(event)
                 return self.node.handle(event)
@@ -154,8 +147,11 @@ class DeviceMachine:
                 return self._on_submit(event, submit)
             case "down" | "controller", messages.Decided() | messages.Refused() as answer:
                 return self.decider.on_answer(event, answer)
-            case "controller", messages.Rollout() | messages.BundleFound() as about_policies:
-                return self.decider.on_policy_message(event, about_policies)
+            case "controller", messages.Rollout() as rollout:
+                return self.decider.on_rollout(event, rollout)
+            case "down", messages.ManifestQuery(model=model) if (hosted := self.decider.policies.next_model(model)) and hosted.file:
+                found = messages.ManifestFound(model=model, sha256=hosted.file.sha256, num_bytes=hosted.file.num_bytes)
+                return [self.node.down.control(event.peer, found)]
             case "down", StartEpisode() as start:
                 return self._on_start_episode(event, start)
             case "down", messages.StatusQuery(request_id=request_id):
@@ -203,18 +199,24 @@ class DeviceMachine:
         if request_id in self.requests:
             self.node.counters["duplicates"] += 1
             return []
-        refusal = self.intake.refusal(submit, event.payload)
+        assigned = self.decider.policies.assign(submit.model, submit.version)
+        refusal = self.intake.refusal(submit, event.payload, assigned)
         if refusal is None or refusal[0] == "overload":
             self.observer.arrived(event.at_s)
         if refusal is not None:
-            outcome = self.outcomes.refused(submit, *refusal)
+            outcome = self.outcomes.refused(submit, *refusal, self._next_version(submit))
             self.decider.ended(request_id, outcome)
             return [Send(target="down", peer=event.peer, message=outcome)]
-        request = self.requests[request_id] = self.intake.accept(request_id, submit, event)
+        assert assigned is not None, "a request without a model is refused"
+        request = self.requests[request_id] = self.intake.accept(request_id, submit, event, assigned)
         self.decider.accepted()
         self.outcomes.accepted(request)
         inspection = self.intake.inspection(request)
         return [inspection] if inspection is not None else self._decide(request, event.at_s)
+
+    def _next_version(self, submit: Submit) -> str:
+        hosted = self.decider.policies.next_model(submit.model)
+        return hosted.version if hosted is not None and submit.version not in ("", hosted.version) else ""
 
     def _on_inspected(self, event: Inspected) -> Effects:
         task = self.node.pipeline.inspected(event)
@@ -286,7 +288,7 @@ class DeviceMachine:
         task = finished.task
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
-        result = (self.node.models.of(task.decision), task.decision.variant, finished.exit, finished.logits)
+        result = (task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
         answer = self._read(*result)
         if request.overdue is not None and task is request.overdue.task:
             if answer is None:  # the device goes on computing
@@ -315,9 +317,9 @@ class DeviceMachine:
         task = request.task
         del self.requests[task.request_id]
         self._used_at_s = at_s
-        outcome = self.outcomes.ended(request, status, message, answer, at_s)
+        outcome = self.outcomes.ended(request, status, message, answer, self._next_version(request.submit), at_s)
         if task.decision is not None:
-            self.observer.sizes.record(task.decision, *outcome.link_bytes)
+            self.observer.sizes.record(task.hosted, task.decision, *outcome.link_bytes)
         self.decider.ended(task.request_id, outcome, request)
         return Send(target="down", peer=task.sender, message=outcome, payload=output)
 

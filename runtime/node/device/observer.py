@@ -36,7 +36,7 @@ class Observer:
 
     def reset(self) -> None:
         """Forget all estimates."""
-        self.sizes = PayloadSizes(self._node.models)
+        self.sizes = PayloadSizes()
         self.trends = Trends()
         self._trends_at_s = 0.0
         self._arrivals_per_s = 0.0
@@ -85,7 +85,7 @@ class Observer:
             max_similarity=request.max_similarity,
             difficulty=request.difficulty,
             job=job,
-            version=self._node.models.versions[task.model],
+            version=task.hosted.version,
         )
 
     def _node_views(self, task: Task, at_s: float) -> tuple[NodeView, NodeView, NodeView]:
@@ -112,13 +112,13 @@ class Observer:
                 avoided = []
             elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.patience_s(up.heartbeat, up.estimate):
                 avoided = ["edge", "cloud"]
-        other = up.other_version(task.model, node.models.versions[task.model], with_cloud=True)
+        other = up.other_version(task.model, task.hosted.version, with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
 
     def _spare_s(self, task: Task, at_s: float) -> float:
         """The time that would be left if the device computed the whole network now."""
         scheduler = self._node.scheduler
-        alone_s = scheduler.pace.usual * scheduler.expected_s(device_only(self._node.models.find(task.model)))
+        alone_s = scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
         return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
 
     # ------------------------------------------------------------ after the decision
@@ -126,10 +126,11 @@ class Observer:
     def decided(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
         """Note the load that a decision causes, for later observations, and how long it can wait for an edge after a pause."""
         p, q = decision.cuts
-        end = self._node.models.of(decision).end(decision)
+        hosted = request.task.hosted
+        end = hosted.manifest.end(decision)
         request.computes_on = (p > 0, q > p, end > q)
-        request.uplink_bytes = self.sizes.expected_bytes(decision, p, request.file_bytes) if p < end else 0
-        request.wan_bytes = self.sizes.expected_bytes(decision, q, request.file_bytes) if q < end else 0
+        request.uplink_bytes = self.sizes.expected_bytes(hosted, decision, p, request.file_bytes) if p < end else 0
+        request.wan_bytes = self.sizes.expected_bytes(hosted, decision, q, request.file_bytes) if q < end else 0
         up = self._node.peers.up
         if up is not None and up.heartbeat.is_unconfirmed and p < end:
             heartbeat.confirm_within(up.heartbeat, up.estimate, self._spare_s(request.task, at_s) / SAFETY, at_s)
@@ -143,9 +144,10 @@ class Observer:
         if not request.uplink_bytes or up is None or not self._node.identity.tenancy.admission:
             return None
         scheduler = self._node.scheduler
-        computing_s = scheduler.computing_above_s(decision)
-        needed_s = scheduler.pace.least(at_s) * scheduler.expected_s(decision)
-        needed_s += up.sending_s(request.uplink_bytes, at_s) + scheduler.time_above_s(decision)
+        hosted = request.task.hosted
+        computing_s = scheduler.computing_above_s(hosted, decision)
+        needed_s = scheduler.pace.least(at_s) * scheduler.expected_s(hosted, decision)
+        needed_s += up.sending_s(request.uplink_bytes, at_s) + scheduler.time_above_s(hosted, decision)
         left_s = request.task.expires_at_s - at_s
         lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         wait_s = 0.0

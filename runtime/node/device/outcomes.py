@@ -97,9 +97,9 @@ class Outcomes:
         """A backup gives no answer, because it has failed or is too late. What the device has computed of it still counts."""
         overdue.spent_joules += self._power.above_idle_joules(_busy_s(request.task, at_s))
 
-    def refused(self, submit: Submit, status: Status, message: str) -> Outcome:
-        """The outcome of a request that was not accepted."""
-        self._node.counters[f"failed_{status}"] += 1
+    def refused(self, submit: Submit, status: Status, message: str, next_version: str) -> Outcome:
+        """The outcome of a request that was not accepted. One for another version has not failed, because its client repeats it."""
+        self._node.counters["outdated" if next_version and status == "bad_input" else f"failed_{status}"] += 1
         return Outcome(
             request_id=submit.request_id,
             status=status,
@@ -108,9 +108,12 @@ class Outcomes:
             deadline_s=submit.deadline_s,
             breakdown=Breakdown(client_s=submit.waited_s),
             tenant=submit.tenant,
+            next_version=next_version,
         )
 
-    def ended(self, request: DeviceRequest, status: Status, message: str, answer: ExitAnswer | None, at_s: float) -> Outcome:
+    def ended(
+        self, request: DeviceRequest, status: Status, message: str, answer: ExitAnswer | None, next_version: str, at_s: float
+    ) -> Outcome:
         """The outcome of an accepted request."""
         node = self._node
         task = request.task
@@ -145,6 +148,7 @@ class Outcomes:
             batch=(task.batch, edge.batch, cloud.batch),
             handed_over=edge.handed_over,
             handover_bytes=edge.handover_bytes,
+            next_version=next_version,
         )
 
     def _energy_joules(self, request: DeviceRequest, at_s: float) -> float:

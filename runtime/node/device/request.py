@@ -10,6 +10,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.inference.filter import FilterResult
 from drlctl.runtime.messages import DecidedBy, Decision, DecisionOrigin, Submit
+from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.protocol.reuse.streams import StreamName
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -21,6 +22,10 @@ class DeviceRequest:
 
     task: Task
     submit: Submit
+    policy: DevicePolicy | None = None
+    """That of its release; None if the release has none for its model."""
+    turn: int | None = None
+    """As in DecisionOrigin."""
     input: Payload = NO_PAYLOAD
     """Kept if the device may decide the request again."""
     file_bytes: int = 0

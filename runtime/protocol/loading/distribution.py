@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.messages import Chunk, ChunkQuery, DistributionMessage, ManifestFound, ManifestQuery, NotHere
@@ -29,20 +29,25 @@ class Distribution:
         peers: Peers,
         downstream: Downstream,
     ) -> None:
+        self._models = models
         self._peers = peers
         self._manifests = dict(manifests)
         self._model_memory = model_memory
         self._downloads = Downloads(peers)
         self._uploads = Uploads(self._manifests, peers, downstream, self._downloads)
-        self._everything = tuple(sorted(f"{manifest.model}/{variant}" for manifest in models for variant in manifest.variants))
+        self._everything = _variants(models)
         self.loading = Loading(model_memory, self._downloads) if model_memory is not None else None
 
-    def add(self, manifest: Manifest, file: StoredFile) -> None:
-        """Distribute and load a further model. `file`: that of its manifest."""
-        self._manifests[manifest.model] = file
-        self._everything = tuple(sorted([*self._everything, *(f"{manifest.model}/{variant}" for variant in manifest.variants)]))
-        if self._model_memory is not None:
-            self._model_memory.add_model(manifest)
+    def update(self) -> None:
+        """The node uses other models now: distribute and load those."""
+        self._everything = _variants(self._models)
+        for name in self._manifests.keys() - self._models.in_use.keys():
+            del self._manifests[name]
+        for name, hosted in self._models.in_use.items():
+            if hosted.file is not None:
+                self._manifests[name] = hosted.file
+            if self._model_memory is not None:
+                self._model_memory.add_model(hosted.manifest)
 
     @property
     def loaded(self) -> tuple[str, ...]:
@@ -104,3 +109,7 @@ class Distribution:
                 if self.loading is not None:
                     out += self.loading.on_file(sha256, trouble)
         return out
+
+
+def _variants(manifests: Iterable[Manifest]) -> tuple[str, ...]:
+    return tuple(sorted(f"{manifest.model}/{variant}" for manifest in manifests for variant in manifest.variants))

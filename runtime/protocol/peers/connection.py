@@ -293,7 +293,7 @@ class Connection:
     def other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
         """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
         for node in self._nodes:
-            if node.versions.get(model, version) != version and (with_cloud or node.tier != "cloud"):
+            if node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
                 return node
         return None
 

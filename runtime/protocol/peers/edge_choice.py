@@ -219,8 +219,9 @@ class EdgeChoice:
         if not edge.is_trusted:
             return UNTRUSTED
         if edge.offer is not None and edge.name != self._only:
+            others = edge.offer.load.nodes[0].other_versions if edge.offer.load.nodes else ()
             for model, version in self._versions.items():
-                if edge.offer.models.get(model) != version:
+                if edge.offer.models.get(model) != version and version not in others:
                     return f"has another version of {model}" if model in edge.offer.models else f"does not have {model}"
         return ""
 

@@ -67,8 +67,8 @@ class Peer:
         """Address of the edge to which its service has moved; empty for none."""
         return (self.offer.moved_to or "").encode() if self.offer is not None else b""
 
-    def send(self, task: Task, decision: Decision, stage: int, payload: Payload, version: str, at_s: float) -> Send:
-        """Give it the rest of a request, from `stage` on. `version`: this node's version of the model."""
+    def send(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> Send:
+        """Give it the rest of a request, from `stage` on."""
         work = Work(
             request_id=request_id_of(task.request_id),
             client=client_of(task.request_id),
@@ -78,7 +78,7 @@ class Peer:
             tenant=task.tenant,
             fresh=task.fresh,
             handed_over=task.handed_over or self.is_neighbour,
-            version=version,
+            version=task.hosted.version,
             attempt=self.abandoned.get(task.request_id, 0),
         )
         send = self.connection.payload(task.request_id, work, payload, at_s)

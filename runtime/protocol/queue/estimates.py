@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.frames import HEADER_BYTES
@@ -13,31 +13,30 @@ SMOOTHING = 0.2
 
 
 class PayloadSizes:
-    """Expected size of a Work message by model, variant, cut and codec."""
+    """Expected size of a Work message by version of the model, variant, cut and codec."""
 
-    def __init__(self, models: HostedModels) -> None:
-        self._models = models
+    def __init__(self) -> None:
         self._known: dict[tuple[str, str, int, str], float] = {}
 
-    def expected_bytes(self, decision: Decision, cut: int, file_bytes: int = 0) -> int:
+    def expected_bytes(self, hosted: HostedModel, decision: Decision, cut: int, file_bytes: int = 0) -> int:
         """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate.
 
         `file_bytes`: size of the input if it is a picture file, which is sent as it is unless the codec is one for pictures.
         """
         if cut == 0 and file_bytes and not is_for_pictures(decision.codec):
             return file_bytes + HEADER_BYTES
-        key = (decision.model, decision.variant, cut, decision.codec)
+        key = (hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:
-            specs = self._models.of(decision).variants[decision.variant].cuts[cut]
+            specs = hosted.manifest.variants[decision.variant].cuts[cut]
             codec = find_codec(decision.codec)
             self._known[key] = sum(codec.bytes_estimate(spec) for spec in specs) + HEADER_BYTES
         return round(self._known[key])
 
-    def record(self, decision: Decision, uplink_bytes: int, wan_bytes: int) -> None:
+    def record(self, hosted: HostedModel, decision: Decision, uplink_bytes: int, wan_bytes: int) -> None:
         """Record the sizes of a request's messages (0: none was sent). Sizes without compression are known already."""
         if decision.codec == IDENTITY:
             return
         for cut, sent_bytes in zip(decision.cuts, (uplink_bytes, wan_bytes), strict=True):
-            key = (decision.model, decision.variant, cut, decision.codec)
+            key = (hosted.key, decision.variant, cut, decision.codec)
             if sent_bytes and key in self._known:
                 self._known[key] += SMOOTHING * (sent_bytes - self._known[key])

@@ -35,6 +35,8 @@ class Measurements:
         self._max_waiting = identity.max_waiting
         self._loading = loading
         self._asked_by: dict[int, bytes] = {}
+        self._reference: dict[int, float] = {}
+        """Reference seconds of one repetition."""
         self._queued: dict[int, RunMeasure] = {}
         self._measured: dict[int, list[MeasuredRun]] = {}
 
@@ -51,7 +53,7 @@ class Measurements:
             return [self._refuse(client.peer, request_id, "bad_input", str(exc))]
         job = RunMeasure(
             request_id=request_id,
-            model=measure.model,
+            model=self._models.find(measure.model).key,
             variant=measure.variant,
             start=measure.start,
             stop=measure.stop,
@@ -61,6 +63,7 @@ class Measurements:
             threaded=measure.threaded,
         )
         self._asked_by[job.request_id] = client.peer
+        self._reference[job.request_id] = reference_s
         segments = (segment_of(job),)
         if self._loading is None or self._loading.ready(segments):
             return self.go_on(job, None, at_s)
@@ -110,6 +113,7 @@ class Measurements:
 
     def _ended(self, request_id: int) -> bytes:
         self._queued.pop(request_id, None)
+        self._reference.pop(request_id, None)
         self._measured.pop(request_id, None)
         return self._asked_by.pop(request_id, b"")
 
@@ -118,11 +122,11 @@ class Measurements:
 
     def _expected_s(self, job: RunMeasure) -> float:
         """Expected time until the measurement is done or makes way."""
-        once_s = self._slowdown * self._models.find(job.model).reference_s(job.variant, job.start, job.stop, job.exit)
+        once_s = self._slowdown * self._reference[job.request_id]
         return min(job.repeats * once_s, MEASURING_S + once_s)
 
     def _reference_s(self, measure: Measure) -> float:
-        manifest = self._models.find(measure.model)
+        manifest = self._models.find(measure.model).manifest
         end = manifest.num_stages
         if measure.exit is not None:
             if not 0 <= measure.exit < len(manifest.exit_ends):

@@ -16,7 +16,7 @@ from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
-from drlctl.runtime.protocol.identity import HostedModels, Identity
+from drlctl.runtime.protocol.identity import HostedModel, Identity
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
@@ -35,15 +35,16 @@ class _Started(NamedTuple):
 class Scheduler:
     """Turns decisions into jobs, and selects the job that starts next."""
 
-    def __init__(self, identity: Identity, models: HostedModels, peers: Peers) -> None:
+    def __init__(self, identity: Identity, peers: Peers) -> None:
         self._identity = identity
-        self._models = models
         self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
         self._started: dict[int, _Started] = {}
         """By worker."""
-        self._sizes = PayloadSizes(models)
+        self._sizes = PayloadSizes()
+        self._alone_s: dict[Segment, float] = {}
+        """Of the keys of batches: the reference time of one row."""
         self._above = list(zip(TIERS[TIERS.index(identity.tier) + 1 :], identity.slowdowns_above, strict=False))
         """The tiers above with their slowdowns, nearest first."""
 
@@ -51,13 +52,14 @@ class Scheduler:
 
     def offer(self, task: Task, decision: Decision, at_s: float) -> Refusal | None:
         """Queue this node's stages of a request. Returns None if they are accepted."""
-        manifest = self._models.of(decision)
+        hosted = task.hosted
+        manifest = hosted.manifest
         tier = self._identity.tier
         lane = self._identity.tenancy.lane(task.tenant)
         start, stop = manifest.stage_range(decision, tier)
         run = Run(
             request_id=task.request_id,
-            model=decision.model,
+            model=hosted.key,
             variant=decision.variant,
             start=start,
             stop=stop,
@@ -70,11 +72,11 @@ class Scheduler:
         self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
         return self._queue.offer(
             run,
-            self.expected_s(decision) + self._decode_s(manifest, run),
+            self.expected_s(hosted, decision) + self._decode_s(manifest, run),
             task.expires_at_s,
             at_s=at_s,
             tenant=lane,
-            remainder_s=self._remainder_s(decision, stop, at_s),
+            remainder_s=self._remainder_s(hosted, decision, stop, at_s),
             key=self._batch_key(manifest, run),
         )
 
@@ -168,13 +170,13 @@ class Scheduler:
         """The backlog in seconds, and the number of waiting jobs without one that is about to start."""
         return self.backlog_s(at_s), self.num_waiting - self.may_start
 
-    def load_s(self, decision: Decision, at_s: float) -> float:
+    def load_s(self, hosted: HostedModel, decision: Decision, at_s: float) -> float:
         """The seconds that a decision adds to the backlog of a busy node, at the pace of the latest computations."""
-        return self.pace.expected(at_s) * self.expected_s(decision) / self._identity.cores
+        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / self._identity.cores
 
-    def expected_s(self, decision: Decision) -> float:
+    def expected_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""
-        return self._identity.slowdown * self._models.of(decision).expected_s(decision, self._identity.tier)
+        return self._identity.slowdown * hosted.manifest.expected_s(decision, self._identity.tier)
 
     def expected_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds until a job offered now would start; 0 for an unknown tenant, whose job will be refused."""
@@ -193,25 +195,25 @@ class Scheduler:
             return 0.0
         return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
 
-    def computing_above_s(self, decision: Decision) -> list[float]:
+    def computing_above_s(self, hosted: HostedModel, decision: Decision) -> list[float]:
         """Expected seconds of the request's computations on each tier above, nearest first; 0 on a tier that has not reported its pace."""
-        manifest = self._models.of(decision)
+        manifest = hosted.manifest
         paces = self._peers.up.paces if self._peers.up is not None else {}
         return [slowdown * paces.get(tier, 0.0) * manifest.expected_s(decision, tier) for tier, slowdown in self._above]
 
-    def time_above_s(self, decision: Decision) -> float:
+    def time_above_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
-        manifest = self._models.of(decision)
+        manifest = hosted.manifest
         end = manifest.end(decision)
         links = zip(self._above, self._peers.up.delays_s if self._peers.up is not None else (), strict=False)
         delay_s = sum(delay_s for (tier, _), delay_s in links if manifest.stage_range(decision, tier)[0] < end)
-        return sum(self.computing_above_s(decision)) + 2 * delay_s
+        return sum(self.computing_above_s(hosted, decision)) + 2 * delay_s
 
-    def _remainder_s(self, decision: Decision, stop: int, at_s: float) -> float:
+    def _remainder_s(self, hosted: HostedModel, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
-        if self._peers.up is None or stop == self._models.of(decision).end(decision):
+        if self._peers.up is None or stop == hosted.manifest.end(decision):
             return 0.0
-        return self._peers.up.sending_s(self._sizes.expected_bytes(decision, stop), at_s) + self.time_above_s(decision)
+        return self._peers.up.sending_s(self._sizes.expected_bytes(hosted, decision, stop), at_s) + self.time_above_s(hosted, decision)
 
     def _batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""
@@ -219,11 +221,14 @@ class Scheduler:
             return None
         if not manifest.any_batch(run.variant, run.start, run.stop, run.exit):
             return None
-        return Segment(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
+        key = Segment(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
+        if key not in self._alone_s:
+            self._alone_s[key] = manifest.reference_s(run.variant, run.start, run.stop, run.exit)
+        return key
 
     def _batch_s(self, key: Segment, num_rows: int) -> float:
         """Expected seconds of a batch."""
-        alone_s = self._models.find(key.model).reference_s(key.variant, key.start, key.stop, key.exit)
+        alone_s = self._alone_s[key]
         return affine_batch_s(self._identity.slowdown * alone_s, self._identity.fixed_fractions[key.model][key.variant], num_rows)
 
     def _batch_of(self, rows: tuple[Run, ...]) -> RunBatch:

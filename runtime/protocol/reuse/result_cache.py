@@ -20,7 +20,7 @@ from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import NOBODY, Decision, Tier, client_of
 from drlctl.runtime.protocol.events import Inspect
-from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.task import Finished, Task
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
@@ -36,13 +36,19 @@ class RequestCache:
         self._cache = ResultCache(config) if config is not None else None
         self._by_similarity = config is not None and config.max_distance is not None
         self._sketchers: dict[str, Sketcher] = {}
-        for manifest in models:
-            self.add(manifest)
+        """By `HostedModel.key`."""
+        for hosted in models.held.values():
+            self.add(hosted)
 
-    def add(self, manifest: Manifest) -> None:
-        """Cache the answers of this model too."""
+    def add(self, hosted: HostedModel) -> None:
+        """Cache the answers of this version of a model too."""
+        manifest = hosted.manifest
         if self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):  # sketches ignore scale and offset
-            self._sketchers[manifest.model] = Sketcher(manifest.inputs)
+            self._sketchers[hosted.key] = Sketcher(manifest.inputs)
+
+    def drop(self, hosted: HostedModel) -> None:
+        """The node no longer has this version. No request asks for its answers, so they expire."""
+        self._sketchers.pop(hosted.key, None)
 
     @property
     def in_use(self) -> bool:
@@ -54,7 +60,7 @@ class RequestCache:
     ) -> Inspect:
         """The instruction to inspect a request's input, the tensors of cut `stage`. Fresh requests get no fingerprint."""
         task.state = "inspecting"
-        manifest = self._models.find(task.model)
+        manifest = task.hosted.manifest
         is_file = stage == 0 and manifest.is_file(task.payload.specs)
         is_typical = is_file or (stage == 0 and task.payload.specs == manifest.inputs)  # others have other sizes or ranges of values
         return Inspect(
@@ -62,7 +68,7 @@ class RequestCache:
             payload=task.payload,
             file_for=manifest if is_file else None,
             digest=self.in_use and not task.fresh,
-            sketcher=self._sketchers.get(manifest.model) if is_typical else None,
+            sketcher=self._sketchers.get(task.hosted.key) if is_typical else None,
             thumbnail_side=thumbnail_side if is_typical else 0,
             difficulty=difficulty if is_typical else None,
             slowdown=slowdown,
@@ -72,7 +78,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
-        task.question = question_of(self._models.of(decision), decision, tenant=task.tenant, stage=stage)
+        task.question = question_of(task.hosted.manifest, decision, tenant=task.tenant, stage=stage)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
             return None
@@ -87,7 +93,7 @@ class RequestCache:
         Answers of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
         """
         question = task.question if task.reused == "no" else None
-        answer = self._answer(question.model, logits) if question is not None else []
+        answer = _answer(task.hosted.manifest, logits) if question is not None else []
         if self._cache is None or question is None or task.fingerprint is None or not answer:
             return
         if _may_answer(question, exit):
@@ -101,12 +107,13 @@ class RequestCache:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
         question = stored.question
         key = stored.key
-        if self._cache is None or self._models.versions.get(question.model) != question.version or len(stored.tensors) < 2:
+        hosted = self._models.held.get((question.model, question.version))
+        if self._cache is None or hosted is None or len(stored.tensors) < 2:
             return False
         *answer, exit = stored.tensors
-        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not self._fits(question.model, answer):
+        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not _fits(hosted.manifest, answer):
             return False
-        sketcher = self._sketchers.get(question.model)
+        sketcher = self._sketchers.get(hosted.key)
         if sketcher is None or len(key.sketch or b"") != sketcher.num_bytes:
             key = msgspec.structs.replace(key, sketch=None)
         return self._cache.store(question, key, stored.tensors, at_s, owner=NOBODY, left_s=stored.left_s)
@@ -121,21 +128,22 @@ class RequestCache:
         counters = self._cache.counters if self._cache is not None else {}
         return {f"cache_{name}": value for name, value in counters.items()}
 
-    def _answer(self, model: str, logits: Payload) -> list[np.ndarray]:
-        """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
-        try:
-            tensors = unpack(logits).tensors
-        except MalformedMessage:
-            return []
-        return tensors if self._fits(model, tensors) else []
 
-    def _fits(self, model: str, tensors: list[np.ndarray]) -> bool:
-        manifest = self._models.find(model)
-        if manifest.own_outputs:
-            return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
-        num_classes = len(manifest.classes)
-        fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
-        return fits and all(np.isfinite(tensor).all() for tensor in tensors)
+def _answer(manifest: Manifest, logits: Payload) -> list[np.ndarray]:
+    """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
+    try:
+        tensors = unpack(logits).tensors
+    except MalformedMessage:
+        return []
+    return tensors if _fits(manifest, tensors) else []
+
+
+def _fits(manifest: Manifest, tensors: list[np.ndarray]) -> bool:
+    if manifest.own_outputs:
+        return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
+    num_classes = len(manifest.classes)
+    fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
+    return fits and all(np.isfinite(tensor).all() for tensor in tensors)
 
 
 def _may_answer(question: Question, exit: int) -> bool:

@@ -29,11 +29,12 @@ class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamName(NamedTuple):
-    """Streams of different clients, tenants or models are separate, even if they have the same name."""
+    """Streams of different clients, tenants, models or versions are separate, even if they have the same name."""
 
     client: int
     tenant: str
     model: str
+    """`HostedModel.key`."""
     stream: str
 
 

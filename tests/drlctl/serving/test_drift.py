@@ -21,10 +21,9 @@ from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
 from drlctl.serving.controller.supervisor import SILENT_S, Sender, Supervisor
-from drlctl.serving.decisions import prepare
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
-from tests.drlctl.serving.world import World, device_of, make_pair, rule_bundle, share_on, supervised, true_model
+from tests.drlctl.serving.world import World, device_of, learned, make_pair, released, rule_bundle, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -83,7 +82,7 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
 
 
 def after_varied_training() -> tuple[Supervisor, World]:
-    supervisor = Supervisor(prepare(rule_bundle(catalogued(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
+    supervisor = Supervisor(released(rule_bundle(catalogued(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
     return supervisor, device_of(supervisor, b"first")
 
 
@@ -97,7 +96,7 @@ def test_after_varied_training_no_link_is_drift(slowdown: float) -> None:
 
 def test_far_more_requests_than_in_training_are_drift() -> None:
     """20 requests a second, where the heaviest bursts of the training had 5."""
-    supervisor = Supervisor(prepare(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
+    supervisor = Supervisor(released(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
     world = device_of(supervisor, b"first")
     assert world.run(6)[-1].decided_by == "fallback"
     assert beyond(supervisor) == {"load": pytest.approx(0.25, rel=0.1)}
@@ -179,7 +178,7 @@ def test_no_report_breaks_the_controller_or_its_page(
     report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
     seen = replace(make_observation(file_bytes=count), request_id=ended.request_id, links=(link, link), deadline_s=delay_s)
     report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", turn=count),))
-    supervisor.offer(prepare(rule_bundle(made_at="2021")))
+    supervisor.offer(learned(rule_bundle(made_at="2021")))
     for at_s in range(1, 25):
         supervisor.answer(Sender(b"first"), seen)
         supervisor.read(Sender(b"first"), report, at_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -17,12 +18,14 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, TrainingConfig
 from drlctl.experiments.running.placement import placement
+from drlctl.runtime.artifacts.manifest import StoredFile
+from drlctl.runtime.artifacts.release import Release, ReleasedBundle, ReleasedModel, StoredRelease, read_release, write_release
 from drlctl.runtime.messages import (
+    CHUNK_BYTES,
     TIERS,
     Breakdown,
-    BundleFound,
-    BundleQuery,
-    Decided,
+    Chunk,
+    ChunkQuery,
     DecidedBy,
     Decision,
     DecisionOrigin,
@@ -36,8 +39,11 @@ from drlctl.runtime.messages import (
     Pong,
     Rollout,
 )
+from drlctl.runtime.messages.releases import Author
 from drlctl.runtime.node.device.policies import Policies
-from drlctl.runtime.protocol.events import Instruction, LoadPolicy, PolicyLoaded, PolicySaved, SavePolicy, Send
+from drlctl.runtime.node.releases import HeldRelease, Releases
+from drlctl.runtime.protocol.events import Instruction, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
@@ -46,11 +52,12 @@ from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.controller.supervisor import Sender, Supervisor
-from drlctl.serving.decisions import prepare
+from drlctl.serving.decisions import LoadedPolicy, prepare
 from drlctl.serving.device_policy import BundleOnDevice
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
+from tests.runtime.protocol_helpers import tiny_manifest
 
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 
@@ -79,6 +86,29 @@ def rule_bundle(cost_model: CostModel | None = None, made_at: str = "2020-01-01T
     return pack_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)))
 
 
+FILES: dict[str, bytes] = {}
+"""The files of the releases that `released` has made, by their hashes."""
+_NUMBERS = itertools.count(1)
+MODELS = HostedModels([replace(tiny_manifest(), model="digits-cnn")]).in_use
+
+
+def released(bundle: Bundle, author: Author = "operator", version: str = "") -> LoadedPolicy:
+    """The bundle in a new release.  `version`: of its model; empty for a release without models."""
+
+    def keep(data: bytes) -> StoredFile:
+        FILES[sha256 := hashlib.sha256(data).hexdigest()] = data
+        return StoredFile(path="file", sha256=sha256, num_bytes=len(data))
+
+    policy = ReleasedBundle(digest=bundle.manifest.digest, created_at="", files=tuple(map(keep, bundle.files)))
+    models = (ReleasedModel(model="digits-cnn", version=version, manifest=keep(b"")),) if version else ()
+    release = Release(number=next(_NUMBERS), author=author, models=models, bundle=policy)
+    return prepare(bundle, StoredRelease(release, keep(write_release(release, None))))
+
+
+def learned(bundle: Bundle) -> LoadedPolicy:
+    return released(bundle, "learner")
+
+
 Exchange = Callable[[Message, float], list[tuple[Message, Payload]]]
 """Gives a controller a message at a time, and returns all that it has sent since the last call."""
 
@@ -96,7 +126,11 @@ class World:
     tiers: tuple[str, ...] = TIERS
     """Those that its reports call reachable."""
     number: int = 0
-    policies: Policies = field(default_factory=lambda: Policies(b"controller", None))
+    releases: Releases = field(default_factory=lambda: Releases(HeldRelease(None, MODELS), lambda _: None))
+    _rollouts: list[Rollout] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.policies = Policies(self.releases)
 
     @property
     def now_s(self) -> float:
@@ -112,42 +146,39 @@ class World:
             self._send(empty)
         for _ in range(round(seconds * 4)):
             ended, origins = zip(*(self._request(seen) for _ in range(5)), strict=True)
-            report = replace(empty, ended=ended, origins=origins)
+            report = replace(empty, ended=ended, origins=origins, release=self.releases.view)
             for policy in self.policies.held:
                 policy.fallback.read(report, self.now_s)
             self._send(report)
             every += ended
         return every
 
-    def _send(self, message: Message) -> list[Decided]:
-        decided = []
-        for answer, payload in self.exchange(message, self.now_s):
-            if isinstance(answer, Rollout):
-                self._perform(self.policies.on_rollout(answer, self.now_s))
-            elif isinstance(answer, BundleFound):
-                self._perform(self.policies.on_found(answer, payload, self.now_s))
-            else:
-                assert isinstance(answer, Decided)
-                decided.append(answer)
-        return decided
+    def _send(self, message: Message) -> list[tuple[Message, Payload]]:
+        answers = self.exchange(message, self.now_s)
+        self._rollouts += [answer for answer, _ in answers if isinstance(answer, Rollout)]
+        while self._rollouts and not isinstance(message, ChunkQuery):
+            self._perform(self.releases.on_rollout(self._rollouts.pop(0), self.now_s))
+        return [answer for answer in answers if not isinstance(answer[0], Rollout)]
+
+    def _fetch(self, sha256: str, num_bytes: int) -> bytes:
+        data = b""
+        while len(data) < num_bytes:
+            ((_, payload),) = self._send(ChunkQuery(sha256=sha256, offset=len(data)))
+            data += bytes(payload.frames[0])
+        return data
 
     def _perform(self, instructions: list[Instruction]) -> None:
-        for instruction in instructions:
-            match instruction:
-                case Send(message=message):
-                    self._send(message)
-                case LoadPolicy(ref=ref, files=files):
-                    policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift)
-                    self._perform(self.policies.on_loaded(PolicyLoaded(ref=ref, policy=policy, at_s=self.now_s)))
-                case SavePolicy():
-                    self._perform(self.policies.on_saved(PolicySaved(at_s=self.now_s)))
+        for ref in (instruction.ref for instruction in instructions if isinstance(instruction, LoadRelease)):
+            files = [self._fetch(file.sha256, file.num_bytes) for file in read_release(self._fetch(ref.sha256, ref.num_bytes)).bundle.files]
+            policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift)
+            self._perform(self.releases.on_loaded(ReleaseLoaded(ref=ref, policy=policy, at_s=self.now_s), MODELS))
 
     def _decide(self, seen: Observation) -> tuple[Decision, DecidedBy, DecisionOrigin]:
-        if (assigned := self.policies.assign(seen.model)) is None:
-            (answer,) = self._send(seen)
+        if (assigned := self.policies.assign(seen.model, "")).policy is None:
+            ((answer, _),) = self._send(seen)
             return answer.decision, answer.decided_by, DecisionOrigin(observation=seen, reason=answer.reason)
         decision, reason, _ = assigned.policy.decide(seen)
-        origin = DecisionOrigin(observation=seen, reason=reason, digest=assigned.policy.ref.digest, turn=assigned.turn)
+        origin = DecisionOrigin(observation=seen, reason=reason, digest=assigned.policy.digest, turn=assigned.turn)
         return decision, "policy" if reason == "policy" else "fallback", origin
 
     def _request(self, seen: Observation) -> tuple[Ended, DecisionOrigin]:
@@ -177,7 +208,7 @@ class World:
 
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
-    supervisor = Supervisor(prepare(rule_bundle()), Metrics(lambda: True), max_drift=max_drift, recorder=recorder)
+    supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), max_drift=max_drift, recorder=recorder)
     return supervisor, device_of(supervisor, b"first")
 
 
@@ -187,10 +218,10 @@ def device_of(supervisor: Supervisor, connection: bytes) -> World:
     def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
         if isinstance(message, Observation):
             return [(supervisor.answer(sender, message).message, NO_PAYLOAD)]
-        if isinstance(message, BundleQuery):
-            return [
-                (BundleFound(digest=message.digest), pack([np.frombuffer(data, np.uint8) for data in supervisor.files(message.digest)]))
-            ]
+        if isinstance(message, ChunkQuery):
+            data = FILES[message.sha256]
+            chunk = Chunk(sha256=message.sha256, offset=message.offset, num_bytes=len(data))
+            return [(chunk, pack([np.frombuffer(data[message.offset :][:CHUNK_BYTES], np.uint8)]))]
         supervisor.read(sender, message, at_s)
         return [(supervisor.rollout(sender), NO_PAYLOAD)]
 
@@ -202,6 +233,11 @@ def device_on(asker: Asker) -> World:
 
     def exchange(message: Message, _: float) -> list[tuple[Message, Payload]]:
         asker.send(to_frames(message))
+        if isinstance(message, ChunkQuery):  # another thread answers it
+            answers = [asker.receive_sealed()]
+            while isinstance(answers[-1][0], Rollout):
+                answers.append(asker.receive_sealed())
+            return answers
         asker.send(to_frames(Ping(sequence=1)))
         return list(itertools.takewhile(lambda answer: not isinstance(answer[0], Pong), iter(asker.receive_sealed, None)))
 

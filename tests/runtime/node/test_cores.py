@@ -53,7 +53,9 @@ def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None
     (first,), (second,), waiting = map(runs, outs)
     assert ([(run.worker, run.is_alone) for run in (first, second)], waiting) == ([(0, True), (1, False)], [])
     backlogs_s = [message.queue[0] for out in outs for message in sent(out, "down") if isinstance(message, Ack)]
-    assert backlogs_s == pytest.approx(np.array([0, 1, 1.5]) * edge.node.scheduler.expected_s(work(0, 0.0, WHOLE, 0).message.decision))
+    assert backlogs_s == pytest.approx(
+        np.array([0, 1, 1.5]) * edge.node.scheduler.expected_s(edge.node.models.find("tiny"), work(0, 0.0, WHOLE, 0).message.decision)
+    )
     out = edge.handle(done(second, 1.01))
     assert [(type(message), message.request_id) for message in sent(out, "down")] == [(Result, 1)]
     assert [(run.worker, run.is_alone) for run in runs(out)] == [(1, False)]

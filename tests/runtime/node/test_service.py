@@ -85,7 +85,7 @@ def test_an_edge_is_done_when_it_has_loaded_what_fits(error: str, phase: str) ->
         return sent(edge.handle(received(TakeOver(request_id=request_id, source="tcp://a:1"), at_s=1.0)), "down")[0]
 
     assert (report().phase, report(2).phase) == ("copying", "failed")
-    first, second = loads(edge.handle(ModelCopied(manifest=new, file=stored("manifest", 1), loaded=("tiny/int8",), at_s=1.0)))
+    first, second = loads(edge.handle(ModelCopied(key="tiny", manifest=new, file=stored("manifest", 1), loaded=("tiny/int8",), at_s=1.0)))
     assert first.variant == second.variant == "int8"
     edge.handle(CopyEnded(at_s=1.0))
     edge.handle(loaded(first, 1.0))

@@ -60,12 +60,13 @@ function faultOf({ name, silent_s, is_idle, trouble, nodes, links }) {
   return links.length >= nodes.length && `${name} does not reach the ${nodes.length > 1 ? "cloud" : "edge"}.`;
 }
 
-function drawState({ devices, drifts, learning, recent }) {
-  const faults = present(devices.map(faultOf));
+function drawState({ devices, drifts, rollout, recent }) {
+  const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
+  const faults = [...present(devices.map(faultOf)), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
     drifts.length && notice("warn", "Drift.", `${drifts.slice(0, 4).map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
-    learning && notice("", "Learning.", sentence(learning)),
+    rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   if (faults.length) showState("bad", "Fault", notices);
   else if (!devices.length) showState("warn", "No device", notices);
@@ -199,6 +200,18 @@ function drawRequests() {
   fill("#requests", rows.length ? rows : small(hint));
 }
 
+function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes } }) {
+  if (!inUse) return fill("#release", small("A policy in Python has no release."));
+  const rows = nodes.map(({ name, tier, release: { present: own, held = [] } }) => {
+    const others = held.filter((number) => number !== own);
+    const runs = html("span", own === inUse ? "" : "bad", own ? `runs release ${own}` : "has no release yet");
+    return html("div", "event", small(tier), html("span", "", `${name} `, runs, others.length && ` and holds ${others.join(", ")}`));
+  });
+  fill("#release",
+    html("p", "", html("b", "", `Release ${inUse} `), small(label)), news && html("p", "", sentence(news)),
+    rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes.`));
+}
+
 function drawEvents({ events }) {
   const rows = events.map(({ at_s, text }) => html("div", "event", small(clock(at_s)), sentence(text)));
   fill("#events", rows.length ? rows : small("Drift and changes of the policy appear here."));
@@ -259,7 +272,7 @@ function draw() {
   document.body.classList.remove("offline");
   fill("#subject", `Model ${snapshot.model} · policy ${snapshot.policy}`);
   fill("#trained", snapshot.trained_for.length && `The policy was trained for ${snapshot.trained_for.join(" · ")}.`);
-  for (const drawPart of [drawState, drawTopology, drawCharts, drawDecisions, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawTopology, drawCharts, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();

@@ -11,7 +11,7 @@ import msgspec
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.experiments.running.placement import placement
-from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, Status
+from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
 from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
 from drlctl.serving.controller.supervisor import ReportingDevice, Supervisor
 
@@ -63,7 +63,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     model: str
     policy: str
     trained_for: list[str]
-    learning: str
+    rollout: RolloutView
     drifts: list[str]
     devices: list[DeviceView]
     recent: Point | None
@@ -98,7 +98,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         model=model.model,
         policy=f"{loaded.digest[:12]} for {bundle.manifest.provenance.scenario}" if bundle is not None else loaded.policy.name,
         trained_for=bundle.manifest.provenance.hardware.describe() if bundle is not None else [],
-        learning=supervisor.learning,
+        rollout=supervisor.view,
         drifts=[
             part.describe() + (f" (seen by {name})" if len(drift) > 1 else "")
             for name, parts in drift.items()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from drlctl.runtime.messages import TrialTurn
-from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
+from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S
 from drlctl.serving.controller.trial import Trial, TrialState, Verdict
 from drlctl.serving.controller.votes import TrialRules

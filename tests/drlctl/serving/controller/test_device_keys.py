@@ -94,7 +94,7 @@ def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate(tmp_path
         def has_after_reports(text: str, worlds: list[World]) -> bool:
             for world in worlds:
                 world.run(0.25)
-            return text in operator.ask(StatusQuery(request_id=1)).learning
+            return text in operator.ask(StatusQuery(request_id=1)).rollout.news
 
         save_bundle(rule_bundle(made_at="2021-01-01T00:00:00+00:00"), tmp_path / "learning" / "candidate", learner)
         until(lambda: has_after_reports("shadow", honest))

@@ -113,12 +113,12 @@ def test_a_daemon_adapts_to_a_link_that_stays_slow(tmp_path: Path) -> None:
 
         (folder / "candidate").mkdir()
         (folder / "candidate" / "manifest.json").write_text(json.dumps(["no bundle"]))
-        until(lambda: "refused" in process.status()["learning"])
+        until(lambda: "refused" in process.status()["rollout"]["news"])
 
         slow_load = [replace(each, at_s=100 * each.at_s) for each in last_recorded(folder, world, 100)]  # the world has no queues
         _, candidate = Learner(make_pair(), bundle, folder, None, 2048).update(slow_load, lambda *_: None)
-        until(lambda: "shadow" in process.status()["learning"])
-        until(lambda: bool(world.run(5)) and "done" not in process.status()["learning"], 60.0)
-        assert process.status()["digest"] == candidate.manifest.digest, process.status()["learning"]
+        until(lambda: "shadow" in process.status()["rollout"]["news"])
+        until(lambda: bool(world.run(5)) and "done" not in process.status()["rollout"]["news"], 60.0)
+        assert process.status()["digest"] == candidate.manifest.digest, process.status()["rollout"]["news"]
         assert {each.decided_by for each in world.run(1)} == {"policy"}
         assert (process.metric('drlctl_candidates_total{result="accepted"}'), process.metric("drlctl_drifting_devices")) == (1, 0)

@@ -332,8 +332,7 @@ def test_an_answer_of_an_exit_that_is_not_there_is_a_failure(exit: int) -> None:
 
 def test_a_model_without_classes_answers_without_a_prediction() -> None:
     """A generator's request succeeds without a prediction."""
-    device = make_device()
-    device.node.models = HostedModels([msgspec.structs.replace(tiny_manifest(), classes=())])
+    device = make_device(manifest=msgspec.structs.replace(tiny_manifest(), classes=()))
     device.handle(submit(1, 1.0, decision((3, 3))))
     outcome = outcome_of(device.handle(computed(1, 1.0, 1.1, [LOGITS])))
     assert (outcome.status, outcome.exit, outcome.prediction, outcome.confidence) == ("ok", 1, None, None)

@@ -4,35 +4,26 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
 import pytest
 
 from drlctl.runtime.messages import (
-    BundleFound,
-    BundleQuery,
     Decided,
     Decision,
     DeviceReport,
     Message,
     Observation,
     Outcome,
-    PolicyRef,
     Reason,
     Rollout,
     StartEpisode,
-    TrialTurn,
-    Work,
 )
-from drlctl.runtime.messages.policies import MAX_TURN_REQUESTS
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.device.policies import Policies
-from drlctl.runtime.protocol.events import Instruction, LoadPolicy, PolicyLoaded, PolicySaved, Received, SavePolicy
+from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.protocol.policy import OwnDecision
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, pack
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.protocol_helpers import LOGITS, FixedFallback, computed, decision, make_device, received, runs, sent, submit, tick
 
 ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
-FILES = [np.frombuffer(b"file", np.uint8)] * 3
 
 
 @dataclass
@@ -46,19 +37,15 @@ class FixedPolicy:
     fallback = FixedFallback(lambda _: EARLY)
 
     @property
-    def ref(self) -> PolicyRef:
-        return PolicyRef(digest=self.character * 64, max_drift=2.0)
+    def digest(self) -> str:
+        return self.character * 64
 
     def decide(self, observation: Observation) -> OwnDecision:
         return OwnDecision(self.decision, self.reason, 0.001)
 
 
 def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
-    return device.handle(received(message, FILES if isinstance(message, BundleFound) else None, at_s=at_s, source="controller"))
-
-
-def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:
-    return [one for one in instructions if isinstance(one, kind)]
+    return device.handle(received(message, at_s=at_s, source="controller"))
 
 
 def finish(device: DeviceMachine, request_id: int, at_s: float) -> tuple[Outcome, DeviceReport]:
@@ -101,55 +88,11 @@ def test_other_models_and_episodes_are_still_asked_for() -> None:
     assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
 
 
-def test_the_old_policy_decides_until_the_new_one_is_ready_which_is_then_saved() -> None:
-    old, new = FixedPolicy("a"), FixedPolicy("b", ON_DEVICE)
-    device = make_device(controller=True, policy=old)
-    assert sent(tell(device, Rollout(present=new.ref)), "controller") == [BundleQuery(digest=new.ref.digest)]
-    assert tell(device, Rollout(present=new.ref)) == [], "it has just asked"
-    assert tell(device, BundleFound(digest="c" * 64)) == []
-    assert tell(device, BundleFound(digest=new.ref.digest)) == [LoadPolicy(ref=new.ref, files=(b"file",) * 3)]
-    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "up")] == [Work]
-    assert of_kind(SavePolicy, device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=1.0))) == [SavePolicy(policy=new)]
-    assert len(runs(device.handle(submit(2, 1.0)))) == 1
-    assert of_kind(SavePolicy, tell(device, Rollout())) == [], "one job at a time"
-    assert device.handle(PolicySaved(at_s=1.0)) == [SavePolicy(policy=None)]
-    assert [type(message) for message in sent(device.handle(submit(3, 1.0)), "controller")] == [Observation]
-
-
-def test_a_refused_bundle_changes_nothing_and_is_fetched_again_ever_more_rarely() -> None:
-    old, new = FixedPolicy("a"), FixedPolicy("b")
-    device = make_device(controller=True, policy=old)
-    tell(device, Rollout(present=new.ref))
-    tell(device, BundleFound(digest=new.ref.digest))
-    device.handle(PolicyLoaded(ref=new.ref, policy=None, error="not trusted" + "!" * 1000, at_s=1.0))
-    (report,) = sent(device.handle(tick(1.0)), "controller")
-    assert report.policy.digest == old.ref.digest
-    assert report.policy.trouble.startswith("does not use its controller's bundle: not trusted")
-    asked_at_s = [at_s for at_s in range(2, 1000) if tell(device, Rollout(present=new.ref), at_s)]
-    assert asked_at_s == [11, 31, 71, 151, 311, 611, 911]
-    assert of_kind(LoadPolicy, tell(device, BundleFound(digest=new.ref.digest), 1000.0))
-    device.handle(PolicyLoaded(ref=new.ref, policy=new, at_s=1000.0))
-    assert device.status(0, 1000.0).policy.trouble == ""
-
-
 def test_only_the_own_controller_gives_policies() -> None:
     device = make_device(controller=True, policy=FixedPolicy("a"))
     device.handle(Received(source="controller", peer=b"of an episode", message=Rollout(), payload=NO_PAYLOAD, num_bytes=1, at_s=1.0))
     device.handle(received(Rollout(), at_s=1.0))
     assert device.status(0, 1.0).policy.digest == "a" * 64
-
-
-def test_a_candidate_decides_only_in_its_turn_which_ends_without_the_controller() -> None:
-    present, candidate = FixedPolicy("a"), FixedPolicy("b")
-    policies = Policies(b"controller", present)
-    rollout = Rollout(present=present.ref, candidate=candidate.ref, turn=TrialTurn(number=5, is_candidates=True))
-    policies.on_rollout(rollout, 0.0)
-    assert policies.assign("tiny") == (present, None), "without the candidate, it takes no part"
-    policies.on_found(BundleFound(digest=candidate.ref.digest), pack(FILES), 0.0)
-    assert policies.on_loaded(PolicyLoaded(ref=candidate.ref, policy=candidate, at_s=0.0)) == [], "a candidate is not saved"
-    assert [policies.assign("tiny") for _ in range(MAX_TURN_REQUESTS + 1)] == [(candidate, 5)] * MAX_TURN_REQUESTS + [(present, None)]
-    assert of_kind(SavePolicy, policies.on_rollout(Rollout(present=candidate.ref), 1.0)) == [SavePolicy(policy=candidate)]
-    assert policies.assign("tiny") == (candidate, None)
 
 
 def test_a_device_stops_waiting_for_a_controller_that_is_always_late_until_it_is_in_time() -> None:

@@ -73,8 +73,15 @@ def test_each_model_s_inputs_are_sketched_as_its_own() -> None:
     memory = RequestCache(CacheConfig(max_distance=8), HostedModels([tiny, other]))
     for manifest in (tiny, other):
         values = np.arange(np.prod(manifest.input.shape), dtype=np.uint8).reshape(manifest.input.shape)
-        asked = Task(request_id=1, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, model=manifest.model, payload=pack([values]))
-        given = Task(request_id=1, model=manifest.model, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
+        asked = Task(
+            request_id=1,
+            sender=b"",
+            arrived_at_s=0.0,
+            expires_at_s=1.0,
+            hosted=HostedModels([manifest]).find(manifest.model),
+            payload=pack([values]),
+        )
+        given = Task(request_id=1, hosted=asked.hosted, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
         given.decision = msgspec.structs.replace(EDGE_ALL, model=manifest.model)
         inspections = [memory.inspect(task, 0, 1.0) for task in (asked, given)]
         first, second = (inspect_input(look).fingerprint for look in inspections)

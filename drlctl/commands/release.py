@@ -1,0 +1,62 @@
+"""`drlctl release`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from drlctl.commands.options import JsonOption
+from drlctl.commands.rollout_text import ReleaseSiteOption, WaitOption, follow_order, print_releases
+from drlctl.console.completion import complete_bundle, complete_model
+from drlctl.console.output import note
+
+
+def command(
+    models: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="Names of built models, or their folders. Each replaces the site's model of that name, or is added.",
+            metavar="[MODEL]...",
+            autocompletion=complete_model,
+        ),
+    ] = None,
+    bundle: Annotated[
+        Path | None,
+        typer.Option(
+            help="Trained policy [default: the present one; for a new version of its model, the generalist].",
+            autocompletion=complete_bundle,
+        ),
+    ] = None,
+    trial: Annotated[bool, typer.Option("--trial/--no-trial", help="Try it on a quarter of the requests first.")] = True,
+    wait: WaitOption = True,
+    site: ReleaseSiteOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Roll out new models or a new policy to all nodes of a site.
+
+    Run it on the controller's host.  The nodes fetch the release while they serve.  When they all hold it, a quarter of the requests
+    tries it.  It is withdrawn if failures or cost rise, and then the exit code is 1.  Ctrl-C ends only the waiting.
+
+    Without MODEL and --bundle, it lists the releases.  `drlctl rollback` goes back.
+    """
+    from drlctl.agents.learned.bundle import load_bundle
+    from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
+    from drlctl.runtime.models.build import ensure_model
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.releases import publish, site_key
+    from drlctl.workflows.releasing import policy_for
+
+    site = site or site_dir()
+    site_key(site)
+    if not models and bundle is None:
+        print_releases(site, as_json)
+        return
+    folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_model(name) for name in models or ()]
+    policy = load_bundle(bundle) if bundle is not None else policy_for(site, folders)
+    if bundle is None and policy is not None:
+        note("the generalist decides for this version; `drlctl train` makes a policy of its own")
+    release, order = publish(site, folders, policy, "trial" if trial else "direct")
+    note(f"release {release.number}: {release.label}")
+    follow_order(site, order, wait, as_json)

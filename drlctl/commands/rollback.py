@@ -1,0 +1,21 @@
+"""`drlctl rollback`."""
+
+from __future__ import annotations
+
+from drlctl.commands.options import JsonOption
+from drlctl.commands.rollout_text import ReleaseSiteOption, WaitOption, follow_order
+from drlctl.console.output import note
+
+
+def command(wait: WaitOption = True, site: ReleaseSiteOption = None, as_json: JsonOption = False) -> None:
+    """Go back to a site's previous release, without a trial.
+
+    Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
+    """
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.releases import order_rollback
+
+    site = site or site_dir()
+    release, order = order_rollback(site)
+    note(f"back to release {release.number}: {release.label}")
+    follow_order(site, order, wait, as_json)

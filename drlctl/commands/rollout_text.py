@@ -1,0 +1,57 @@
+"""The options and the output that `drlctl release` and `drlctl rollback` share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from drlctl.console.output import note, print_json, print_table, print_text
+
+if TYPE_CHECKING:
+    from drlctl.serving.site.releases import Order
+
+ReleaseSiteOption = Annotated[Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE, or the user's own].")]
+WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Follow the rollout to its end.")]
+
+
+def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
+    """Print the progress of an order and its end.  Exits with code 1 if the release is withdrawn."""
+    from drlctl.workflows.releasing import follow
+
+    if not wait:
+        if as_json:
+            print_json({"release": order.number, "result": "ordered"})
+        return
+    end = follow(site, order, note)
+    view = end.rollout
+    if as_json:
+        print_json(end)
+    elif end.result == "withdrawn":
+        print_text(end.reason)
+        print_text(f"release {view.present} stays in use")
+    else:
+        if end.reason:
+            print_text(end.reason)
+        behind = view.behind
+        late = f"; yet to catch up: {', '.join(node.name for node in behind)}" if behind else ""
+        print_text(f"release {end.release} runs on {view.num_nodes - len(behind)} of {view.num_nodes} connected nodes{late}")
+    raise typer.Exit(1 if end.result == "withdrawn" else 0)
+
+
+def print_releases(site: Path, as_json: bool) -> None:
+    """Print the releases that a site keeps, the newest first."""
+    from drlctl.serving.site.releases import ReleaseFolder
+
+    folder = ReleaseFolder(site)
+    state = folder.state()
+    releases = [stored.release for stored in folder.readable(folder.numbers()[::-1])]
+    if as_json:
+        print_json({"releases": releases, "rollout": state.view})
+        return
+    roles = {**dict.fromkeys(state.earlier, "used before"), state.view.candidate: "candidate", folder.present(): "in use"}
+    rows = [(str(release.number), roles.get(release.number, ""), release.author, release.label) for release in releases]
+    print_table(("release", "state", "made by", "content"), rows, prose="content")
+    if state.view.news:
+        print_text(state.view.news)

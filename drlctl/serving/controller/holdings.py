@@ -1,0 +1,98 @@
+"""Which releases the nodes of all tiers hold, and whether a candidate can begin."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import TIERS, NodeReport, Tier
+from drlctl.runtime.messages.releases import is_behind
+
+MAX_NODES = 512
+"""Further nodes get the releases, but nobody waits for them."""
+MAX_SHOWN, MAX_SHOWN_ERRORS = 100, 8
+"""So many nodes, and so many of their errors, fit into a message."""
+GATHER_S = 3.0
+"""Time after the controller's start in which the nodes connect.  They try four times a second."""
+PATIENCE_S = 30.0
+"""Longest wait for the last devices, from the time when all servers and most devices are ready.  The others catch up later."""
+BACK_S = 5.0
+"""Longest wait before a rollback.  Nodes have its files, so this is the time to load them."""
+
+
+class _Heard(NamedTuple):
+    report: NodeReport
+    connection: bytes
+    forget_at_s: float
+
+
+class Holdings:
+    """The last report of each connected node.  One thread calls the methods.  Others may read `reports`."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[tuple[str, Tier], _Heard] = {}
+        self._started_at_s: float | None = None
+        self._awaited = 0
+        self._awaited_since_s = 0.0
+        self._most_since_s: float | None = None
+
+    def read(self, node_id: str, connection: bytes, report: NodeReport, forget_at_s: float) -> None:
+        """Take in a report.  `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again."""
+        key = (node_id, report.tier)
+        if key not in self._nodes:  # a node without a name of its key has another connection once it has started
+            starting = (report.name, report.tier, 0)
+            self._nodes = {
+                other: heard
+                for other, heard in self._nodes.items()
+                if (heard.report.name, heard.report.tier, heard.report.release.present) != starting
+            }
+        if key in self._nodes or len(self._nodes) < MAX_NODES:
+            self._nodes[key] = _Heard(report, connection, forget_at_s)
+
+    def tick(self, at_s: float) -> None:
+        """Forget silent nodes."""
+        self._started_at_s = at_s if self._started_at_s is None else self._started_at_s
+        self._nodes = {key: heard for key, heard in self._nodes.items() if at_s <= heard.forget_at_s}
+
+    @property
+    def reports(self) -> list[NodeReport]:
+        """From the devices up."""
+        reports = (heard.report for heard in self._nodes.copy().values())
+        return sorted(reports, key=lambda report: (TIERS.index(report.tier), report.name))
+
+    def shown(self, present: int, candidate: int) -> tuple[NodeReport, ...]:
+        """The reports for a RolloutView.  If they are too many, those of nodes that have an error or are behind come first."""
+        reports = self.reports
+        if len(reports) > MAX_SHOWN:
+            reports = sorted(reports, key=lambda node: (not node.release.error, not is_behind(node, present, candidate)))[:MAX_SHOWN]
+        further = [node for node in reports if node.release.error][MAX_SHOWN_ERRORS:]
+        return tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in reports)
+
+    def servers(self) -> Iterator[bytes]:
+        """The connections of edges and clouds."""
+        return (heard.connection for heard in self._nodes.values() if heard.report.tier != "device")
+
+    def without(self, number: int) -> list[NodeReport]:
+        """The nodes that do not hold this release."""
+        return [report for report in self.reports if number not in report.release.held]
+
+    def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
+        """Whether requests may have this release.  No single device holds it up for long, but each server does, except in a rollback."""
+        if number != self._awaited:
+            self._awaited = number
+            self._awaited_since_s = at_s
+            self._most_since_s = None
+        if self._started_at_s is None or at_s - self._started_at_s < GATHER_S:
+            return False
+        late = self.without(number)
+        if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
+            self._awaited = 0
+            return True
+        num_devices = sum(report.tier == "device" for report in self.reports)
+        if any(report.tier != "device" for report in late) or 2 * len(late) >= num_devices:
+            self._most_since_s = None
+        elif self._most_since_s is None:
+            self._most_since_s = at_s
+        return self._most_since_s is not None and at_s - self._most_since_s >= PATIENCE_S

@@ -1,0 +1,91 @@
+"""The operator's side of a release: choosing its policy, and following its rollout in the site's folder."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.messages import RolloutView
+from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState
+from drlctl.workflows.generalist import generalist_bundle
+
+LOOK_S = 0.1
+"""Time between two looks at the controller's state."""
+TAKEN_S = 10.0
+"""A controller that runs has taken an order up by then, unless the files are very large."""
+CATCH_UP_S = 15.0
+"""Longest wait for the last nodes once a release is in use.  The controller forgets a node that has gone after 10 s."""
+
+
+class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of an order."""
+
+    release: int
+    result: Literal["everywhere", "in use", "withdrawn"]
+    """`in use`: some nodes have yet to catch up."""
+    reason: str
+    rollout: RolloutView
+
+
+def policy_for(site: Path, model_dirs: Sequence[Path]) -> Bundle | None:
+    """The policy of a release of these models, if the operator names none.
+
+    None if the site's present policy still fits; else the generalist.  Raises UnknownModel and InvalidRelease.
+    """
+    folder = ReleaseFolder(site)
+    if not (number := folder.present()):
+        return generalist_bundle(model_dirs[0]) if model_dirs else None
+    decided = folder.bundle(folder.read(number).release).manifest.cost_model
+    for model_dir in model_dirs:
+        manifest = load_manifest(model_dir)
+        if manifest.model == decided.model and not decided.fits_version(manifest.version):
+            return generalist_bundle(model_dir)
+    return None
+
+
+def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
+    """Wait until an order is carried out, or has failed, also through restarts of the controller.  `tell` gets each news once."""
+    folder = ReleaseFolder(site)
+    began_at_s = time.monotonic()
+    in_use_at_s: float | None = None
+    told: list[str] = []
+    while True:
+        state = folder.state()
+        now_s = time.monotonic()
+        if state.order_id >= order.id and state.view.present == order.number:
+            in_use_at_s = in_use_at_s or now_s
+        if (end := end_of(order, state, is_patient=now_s - (in_use_at_s or now_s) < CATCH_UP_S)) is not None:
+            return end
+        news = _news(order, state) if state.order_id >= order.id else []
+        if not news and now_s - began_at_s > TAKEN_S:
+            news = [f"release {order.number} waits for the controller of {site}; is it running?"]
+        for line in news:
+            if line not in told:
+                tell(line)
+        told = news
+        time.sleep(LOOK_S)
+
+
+def end_of(order: Order, state: RolloutState, *, is_patient: bool) -> RolloutEnd | None:
+    """What became of an order; None while that is open.  `is_patient`: wait for nodes that are behind."""
+    view = state.view
+    if state.order_id < order.id or view.candidate == order.number:
+        return None
+    if view.present != order.number:
+        reason = view.news if state.order_id == order.id else f"release {order.number} is withdrawn: a later order has replaced it"
+        return RolloutEnd(release=order.number, result="withdrawn", reason=reason, rollout=view)
+    if view.behind and is_patient:
+        return None
+    return RolloutEnd(release=order.number, result="in use" if view.behind else "everywhere", reason=view.news, rollout=view)
+
+
+def _news(order: Order, state: RolloutState) -> list[str]:
+    view = state.view
+    errors = [f"{node.name} cannot load it: {node.release.error}" for node in view.nodes if node.release.error]
+    return [view.news if view.candidate == order.number else f"release {order.number} is in use, and the nodes change over", *errors]

@@ -1,0 +1,89 @@
+"""A release: a signed document that names versions of models and a policy, by the hashes of their files."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+import msgspec
+
+from drlctl.runtime.artifacts.manifest import StoredFile
+from drlctl.runtime.errors import InvalidRelease
+from drlctl.runtime.keys.identity import OwnKey, is_signed
+from drlctl.runtime.messages.common import AtLeastOne, Name, Version
+from drlctl.runtime.messages.releases import Author, Digest
+
+_PURPOSE = b"drlctl release\n"
+"""Prefix of the signed data, so that a signature of something else is not valid for a release."""
+
+
+class ReleasedModel(msgspec.Struct, frozen=True, kw_only=True):
+    """One version of a model.  Its manifest has the hashes of its other files."""
+
+    model: Name
+    version: Version
+    manifest: StoredFile
+
+
+class ReleasedBundle(msgspec.Struct, frozen=True, kw_only=True):
+    """A policy."""
+
+    digest: Digest
+    created_at: str
+    """As in the bundle's provenance."""
+    files: tuple[StoredFile, ...]
+    """Its manifest, its weights and its signature, which may be empty."""
+
+
+class Release(msgspec.Struct, frozen=True, kw_only=True):
+    """What the nodes of a site run."""
+
+    number: AtLeastOne
+    author: Author
+    models: tuple[ReleasedModel, ...]
+    """Empty if the nodes have models of their own."""
+    bundle: ReleasedBundle
+
+    @property
+    def versions(self) -> dict[str, str]:
+        """Model -> its version."""
+        return {one.model: one.version for one in self.models}
+
+    @property
+    def label(self) -> str:
+        """Its models with their versions, and its policy."""
+        return ", ".join([*(f"{one.model} {one.version}" for one in self.models), f"policy {self.bundle.digest[:12]}"])
+
+
+class StoredRelease(NamedTuple):
+    """A release, and its file."""
+
+    release: Release
+    file: StoredFile
+
+
+class _Signed(msgspec.Struct, frozen=True, kw_only=True):
+    release: msgspec.Raw
+    key: str = ""
+    signature: str = ""
+
+
+def write_release(release: Release, key: OwnKey | None) -> bytes:
+    """The content of a release's file, signed with `key` if that is given."""
+    text = msgspec.json.encode(release)
+    public, signature = (key.public, key.sign(_PURPOSE + text)) if key is not None else ("", "")
+    return msgspec.json.encode(_Signed(release=msgspec.Raw(text), key=public, signature=signature)) + b"\n"
+
+
+def read_release(data: bytes) -> Release:
+    """The release in a file, without a look at its signature.  Raises InvalidRelease."""
+    try:
+        return msgspec.json.decode(msgspec.json.decode(data, type=_Signed).release, type=Release)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
+        raise InvalidRelease(f"the file is no release: {exc}") from exc
+
+
+def is_signed_by(data: bytes, signers: Collection[str]) -> bool:
+    """Whether one of these public keys has signed a file that `read_release` accepts."""
+    signed = msgspec.json.decode(data, type=_Signed)
+    return signed.key in signers and is_signed(_PURPOSE + bytes(signed.release), signed.signature, signed.key)

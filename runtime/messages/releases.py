@@ -1,0 +1,126 @@
+"""Messages with which a controller gives releases to its nodes: versions of models, and the policy with which devices decide.
+
+node                               controller
+  DeviceReport, NodeReport ──►
+                           ◄──   Rollout: the releases that the node should hold; also sent when they change
+  ChunkQuery               ──►   for the file of a release (runtime/artifacts/release.py), and for the files that it names
+                           ◄──   Chunk
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from drlctl.runtime.messages.artifacts import FileBytes, Sha256
+from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tier
+
+MAX_ERROR_CHARS = 500
+MAX_TURN_REQUESTS = 120
+"""Most requests of a device in one turn of a trial. So a candidate does not go on deciding if the controller fails."""
+
+Digest = Annotated[str, msgspec.Meta(max_length=64)]
+"""The digest of a bundle; empty for none."""
+
+
+Author = Literal["operator", "learner"]
+Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
+
+
+class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
+    """The file of a release, and the drift beyond which a rule decides in place of its policy."""
+
+    number: AtLeastOne
+    sha256: Sha256
+    num_bytes: FileBytes
+    max_drift: Annotated[float, msgspec.Meta(gt=1.0, le=LARGEST)]
+
+
+class TrialTurn(msgspec.Struct, frozen=True, kw_only=True):
+    """A part of a trial in which one of the two releases gets the requests."""
+
+    number: Count
+    is_candidates: bool
+
+
+class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    """Controller to node: the releases that it should hold."""
+
+    present: ReleaseRef | None = None
+    """None if the controller's policy is written in Python. The device then asks for each decision."""
+    candidate: ReleaseRef | None = None
+    """A release that is being fetched or tested."""
+    turn: TrialTurn | None = None
+    """None unless the device takes part in the candidate's trial."""
+
+
+class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The releases of a node, by their numbers."""
+
+    present: Count = 0
+    """The one in use; 0 for none."""
+    held: Annotated[tuple[Count, ...], msgspec.Meta(max_length=4)] = ()
+    """All that are ready for requests."""
+    error: Error = ""
+    """Why it cannot load a release of the rollout."""
+
+
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """An edge, a cloud, or a node that is starting, to its controller: what it runs. The answer is a Rollout."""
+
+    name: Name
+    tier: Tier
+    release: ReleaseView
+
+
+class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
+    """A controller's releases, and who runs them."""
+
+    present: Count = 0
+    """The number of the release in use; 0 for none."""
+    label: str = ""
+    """Its models and its policy."""
+    candidate: Count = 0
+    phase: Literal["none", "fetching", "shadow", "trial"] = "none"
+    """That of the candidate."""
+    news: str = ""
+    """How far the candidate is, or what became of the last one, as a sentence."""
+    nodes: tuple[NodeReport, ...] = ()
+    """The connected nodes; of very many, first those that are behind."""
+    num_nodes: Count = 0
+
+    @property
+    def behind(self) -> list[NodeReport]:
+        """The nodes that do not use the present release, and the devices that still take requests for an earlier one."""
+        return [node for node in self.nodes if is_behind(node, self.present, self.candidate)]
+
+
+def is_behind(node: NodeReport, present: int, candidate: int) -> bool:
+    """Whether a node still serves another release than these."""
+    return node.release.present != present or (node.tier == "device" and not {present, candidate}.issuperset(node.release.held))
+
+
+class PolicyView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a device gets its decisions."""
+
+    digest: Digest = ""
+    """The bundle with which it decides itself."""
+    error: Error = ""
+    """As in ReleaseView."""
+    controller: Literal["none", "connected", "unreachable", "too late"] = "none"
+    """`too late`: the device needs the controller's decisions, but no longer waits for them."""
+
+    @property
+    def trouble(self) -> str:
+        """What is wrong, as the rest of a sentence that begins with the device's name; empty if nothing is."""
+        if self.error:
+            return f"cannot use its controller's release: {self.error}"
+        if self.controller == "too late":
+            return "gets its controller's decisions too late, so its fallback decides: serve a bundle, or raise topology.decision_budget_s"
+        if self.controller == "unreachable":
+            return f"does not reach its controller, and decides with {f'bundle {self.digest[:12]}' if self.digest else 'its fallback'}"
+        return ""
+
+
+ReleaseMessage = Rollout | NodeReport

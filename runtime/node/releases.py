@@ -1,0 +1,153 @@
+"""The releases that a node holds: the one in use, and a candidate beside it.
+
+    Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
+                                                  no longer named or needed --> DropModel (machine.py)
+
+The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+
+from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout
+from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.protocol.events import CancelLoad, Instruction, KeepRelease, LoadRelease, Note, ReleaseLoaded
+from drlctl.runtime.protocol.identity import HostedModel
+from drlctl.runtime.protocol.policy import DevicePolicy
+
+RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
+"""A release that could not be loaded is tried again after a pause that doubles between these. The disk may have room by then."""
+HANDOVER_S = 2.0
+"""A release that was in use stays for this time. So busy clients hear of the next version before theirs is refused."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class HeldRelease:
+    """A release that is ready for requests."""
+
+    ref: ReleaseRef | None
+    """None for the node's own models and policy."""
+    models: Mapping[str, HostedModel]
+    policy: DevicePolicy | None = None
+    """None on edges and clouds."""
+
+
+@dataclass(slots=True)
+class _Wanted:
+    """A release of the controller's rollout, on its way to being ready."""
+
+    held: HeldRelease | None = None
+    error: str = ""
+    load_at_s: float = 0.0
+    pause_s: float = RETRY_S
+
+
+class Releases:
+    """Follows the rollouts of a node's controller. `present`: the release with which it starts. `use` makes models the node's defaults."""
+
+    def __init__(self, present: HeldRelease, use: Callable[[Collection[HostedModel]], None]) -> None:
+        self.present = present
+        self.rollout = Rollout(present=present.ref)
+        self.is_connected = False
+        """Whether the controller has answered on the present connection."""
+        self.loading: ReleaseRef | None = None
+        """There is one such job at a time, whatever the controller sends."""
+        self._use = use
+        self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
+        self._is_cancelled = False
+        self._former: HeldRelease | None = None
+        self._former_until_s = -math.inf
+
+    @property
+    def candidate(self) -> HeldRelease | None:
+        """The rollout's candidate, if it is ready and the node uses the release with which it is compared."""
+        ref = self.rollout.candidate
+        return self._wanted[ref].held if ref is not None and self.present.ref == self.rollout.present else None
+
+    @property
+    def held(self) -> list[HeldRelease]:
+        """The release in use, then the others that are ready."""
+        ready = (self.present, *(each.held for each in self._wanted.values()), self._former)
+        return [release for release in dict.fromkeys(ready) if release is not None]
+
+    @property
+    def view(self) -> ReleaseView:
+        """What the node runs, for its controller and its status."""
+        return ReleaseView(
+            present=self.present.ref.number if self.present.ref is not None else 0,
+            held=tuple(release.ref.number for release in self.held if release.ref is not None),
+            error=next((each.error for each in self._wanted.values() if each.error), ""),
+        )
+
+    # ------------------------------------------------------------ events
+
+    def on_rollout(self, rollout: Rollout, at_s: float) -> list[Instruction]:
+        """The controller has named its releases. It does so after each report."""
+        was_connected = self.is_connected
+        self.is_connected = True
+        if was_connected and rollout == self.rollout:
+            return []
+        if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
+            self._retire(tried, at_s)
+        self.rollout = rollout
+        known = {release.ref: _Wanted(release) for release in self.held} | self._wanted
+        self._wanted = {ref: known.get(ref) or _Wanted() for ref in (rollout.present, rollout.candidate) if ref is not None}
+        for wanted in self._wanted.values() if not was_connected else ():
+            wanted.load_at_s = at_s
+        if self.loading is None or self.loading in self._wanted or self._is_cancelled:
+            return self.go_on(at_s)
+        self._is_cancelled = True
+        return [CancelLoad(), *self.go_on(at_s)]
+
+    def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
+        """A release is ready with these models, or it has failed."""
+        was_cancelled = self._is_cancelled
+        self.loading = None
+        self._is_cancelled = False
+        wanted = self._wanted.get(event.ref)
+        if wanted is None or (was_cancelled and event.error):
+            return self.go_on(event.at_s)
+        error = event.error[:MAX_ERROR_CHARS]
+        note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
+        notes = [note] if error and error != wanted.error else []
+        wanted.held = None if error else HeldRelease(event.ref, models, event.policy)
+        wanted.error = error
+        wanted.load_at_s = event.at_s + wanted.pause_s
+        wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
+        return [*notes, *self.go_on(event.at_s)]
+
+    def go_on(self, at_s: float) -> list[Instruction]:
+        """Use the rollout's release as soon as it is ready, and load what is missing."""
+        out = self._swap(at_s)
+        if at_s >= self._former_until_s:
+            self._former = None
+        if self.loading is None and self.is_connected:
+            self.loading = next((ref for ref, wanted in self._wanted.items() if wanted.held is None and at_s >= wanted.load_at_s), None)
+            out += [LoadRelease(ref=self.loading)] if self.loading is not None else []
+        return out
+
+    def _swap(self, at_s: float) -> list[Instruction]:
+        ref = self.rollout.present
+        if ref == self.present.ref and (ref is not None or not self.is_connected or self.present.policy is None):
+            return []
+        release = self._wanted[ref].held if ref is not None else HeldRelease(None, self.present.models)
+        if release is None:
+            return []
+        self._retire(self.present, at_s)
+        if release.models != self.present.models:
+            self._use(release.models.values())
+        self.present = release
+        if ref is None:
+            return [KeepRelease(ref=None), Note(text="the device asks its controller for each decision")]
+        versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
+        details: dict[str, str | float] = {"release": ref.number, "models": versions}
+        if release.policy is not None:
+            details["digest"] = release.policy.digest[:12]
+        return [KeepRelease(ref=ref), Note(text="the node uses a release", details=details)]
+
+    def _retire(self, release: HeldRelease, at_s: float) -> None:
+        self._former = release
+        self._former_until_s = at_s + HANDOVER_S

@@ -1,0 +1,198 @@
+"""The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
+
+A node with keys takes models only from a release that it has signed itself, or a trainer. Without such a signature, the release's
+bundle needs one of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from hashlib import sha256
+
+import msgspec
+
+from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
+from drlctl.runtime.artifacts.release import ReleasedModel, is_signed_by, read_release
+from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
+from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.provision import Provision, StoppableSession
+from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.policy import PolicyStore
+from drlctl.runtime.transport.session import CONNECT_S, Session
+from drlctl.runtime.transport.sockets import Context
+
+log = logging.getLogger(__name__)
+
+START_PAUSE_S = 2.0
+"""Time between two attempts of a node that cannot start without its controller's release."""
+
+
+class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
+    """Performs instructions about releases. It adds the engines of new versions to the provision.
+
+    `policies`: None in a process that runs no policies. The node sets the time of the events.
+    """
+
+    def __init__(
+        self, config: NodeConfig, context: Context, provision: Provision, policies: PolicyStore | None, wake: Callable[[], None]
+    ) -> None:
+        super().__init__("releases", self._perform_job, wake)
+        self._config = config
+        self._context = context
+        self._provision = provision
+        self._store = provision.store
+        self._policies = policies
+        self._own_models = provision.models
+        self._cancelled = threading.Event()
+        self._hashes: dict[ReleaseRef, list[str]] = {}
+        """Of the files of the releases that were loaded."""
+        place, key = split_address(config.controller)
+        self._name = f"{config.name} release of {key or place}"  # a controller's key stays when its address changes
+
+    def submit(self, job: LoadRelease | KeepRelease) -> None:
+        """Queue a job."""
+        if isinstance(job, LoadRelease):
+            self._cancelled.clear()
+        super().submit(job)
+
+    def cancel(self) -> None:
+        """Let the download of the last LoadRelease fail."""
+        self._cancelled.set()
+
+    def close(self) -> None:
+        """Stop soon. Safe to call twice."""
+        self.cancel()
+        super().close()
+
+    def first(self) -> ReleaseLoaded | None:
+        """The release with which the node starts: the one that it used last, or else the controller's.
+
+        A node with models of its own needs none. Any other waits, for as long as it takes, and tells log and controller why.
+        """
+        if not self._config.controller:
+            return None
+        if (ref := self._kept()) is not None:
+            if not (loaded := self._attempt(ref, None)).error:
+                self._keep(ref)
+                return loaded
+            log.warning("release %d of the last start is not used: %s", ref.number, loaded.error)
+        return self._wait_for_release() if self._config.takes_released_models else None
+
+    def _wait_for_release(self) -> ReleaseLoaded:
+        error = logged = ""
+        with Session(self._context, self._config.controller) as session:
+            while True:
+                try:
+                    ref = self._ask_for_release(session, error)
+                except DrlctlError as exc:
+                    reason = str(exc)
+                else:
+                    if not (loaded := self._attempt(ref, session)).error:
+                        self._keep(ref)
+                        return loaded
+                    reason = error = loaded.error[:MAX_ERROR_CHARS]
+                if reason != logged:
+                    log.warning("the node waits for its controller's release: %s", reason)
+                    logged = reason
+                time.sleep(START_PAUSE_S)
+
+    def _ask_for_release(self, session: Session, error: str) -> ReleaseRef:
+        session.send(NodeReport(name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)))
+        while (received := session.receive(CONNECT_S)) is not None:
+            match received[0]:
+                case Rollout(present=None):
+                    raise InvalidRelease("the controller has no release: start it with `drlctl serve --site`")
+                case Rollout(present=ReleaseRef() as ref):
+                    return ref
+                case Refused(message=text):
+                    raise NotAllowed(text)
+        raise PeerLost(f"{session.address} does not answer; does this node's key have the role peer there?")
+
+    def _perform_job(self, job: LoadRelease | KeepRelease) -> ReleaseLoaded | None:
+        if isinstance(job, KeepRelease):
+            self._keep(job.ref)
+            return None
+        try:
+            with StoppableSession(self._context, self._config.controller, self._cancelled) as session:
+                return self._attempt(job.ref, session)
+        except DrlctlError as exc:
+            return ReleaseLoaded(ref=job.ref, error=str(exc), at_s=0.0)
+
+    # ------------------------------------------------------------ loading
+
+    def _attempt(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
+        """Load a release; without a session, only from the disk."""
+        try:
+            return self._load(ref, session)
+        except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
+            return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
+
+    def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
+        data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
+        release = read_release(data)
+        keys = self._config.signers_dir
+        is_trusted = keys is None or is_signed_by(data, Keyring(keys).signers())
+        models = self._models_of(release.models, is_trusted) if self._config.takes_released_models else ()
+        hashes = [ref.sha256, *(file.sha256 for file in release.bundle.files), *(model.manifest.sha256 for model in models)]
+        self._store.hold("loaded", hashes)
+        manifests = [self._manifest(model, session) for model in models]
+        hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
+        self._store.hold("loaded", hashes)
+        policy = None
+        if self._config.tier == "device":
+            if self._policies is None:
+                raise InvalidRelease("this process has no policies: start the device with `drlctl node`")
+            files = [fetch_small(session, file, self._store) for file in release.bundle.files]
+            policy = self._policies.load(files, manifests or self._own_models, ref.max_drift, is_trusted=is_trusted)
+        prepared = [
+            self._provision.prepare(session, manifest, model.manifest, f"{model.model}@{model.version}")
+            for manifest, model in zip(manifests, models, strict=True)
+        ]
+        self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
+        self._hashes[ref] = hashes
+        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policy=policy, at_s=0.0)
+
+    def _models_of(self, models: Sequence[ReleasedModel], is_trusted: bool) -> Sequence[ReleasedModel]:
+        if not models:
+            raise InvalidRelease("the release has no models: give the node its own, or start the controller with `drlctl serve --site`")
+        if not is_trusted:
+            raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
+        return models
+
+    def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
+        manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")
+        if (manifest.model, manifest.version) != (model.model, model.version):
+            raise InvalidRelease(f"expected version {model.version} of {model.model}, got version {manifest.version} of {manifest.model}")
+        return manifest
+
+    # ------------------------------------------------------------ the next start
+
+    def _keep(self, ref: ReleaseRef | None) -> None:
+        data = msgspec.json.encode(ref)
+        digest = sha256(data).hexdigest()
+        self._store.hold("kept", [digest, *(self._hashes.get(ref, ()) if ref is not None else ())])
+        try:
+            if self._store.read(digest) is None:
+                self._store.keep(digest, data)
+        except NotStored as exc:
+            log.warning("the release in use is not kept for the next start: %s", exc)
+        else:
+            self._store.set_name(self._name, digest)
+
+    def _kept(self) -> ReleaseRef | None:
+        if (digest := self._store.named(self._name)) and (data := self._store.read(digest)) is not None:
+            with suppress(msgspec.MsgspecError):  # another version of drlctl has written it
+                ref: ReleaseRef | None = msgspec.json.decode(data, type=ReleaseRef | None)
+                return ref
+        return None

@@ -1,0 +1,193 @@
+"""Tests of nodes that follow releases: two versions at once, and one for each request."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
+from drlctl.runtime.messages import (
+    ManifestQuery,
+    NodeTelemetry,
+    Observation,
+    Outcome,
+    Pong,
+    ReleaseRef,
+    ReleaseView,
+    Rollout,
+    Submit,
+    TrialTurn,
+    Work,
+)
+from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.machine import LINGER_S
+from drlctl.runtime.node.releases import HANDOVER_S
+from drlctl.runtime.protocol.events import (
+    CancelLoad,
+    ConnectionChanged,
+    DropModel,
+    Instruction,
+    KeepRelease,
+    LoadRelease,
+    ModelCopied,
+    ReleaseLoaded,
+    Tick,
+)
+from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.peers.downstream import Downstream
+from tests.runtime.node.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
+from tests.runtime.protocol_helpers import (
+    CONTROLLER,
+    LOGITS,
+    computed,
+    image,
+    make_device,
+    make_identity,
+    received,
+    runs,
+    sent,
+    server_of,
+    tiny_manifest,
+)
+
+OLD = tiny_manifest()
+NEW = replace(OLD, classes=tuple(f"new {name}" for name in OLD.classes))
+NEW_KEY = f"tiny@{NEW.version}"
+FIRST, SECOND, THIRD = (ReleaseRef(number=number, sha256=str(number) * 64, num_bytes=1, max_drift=2.0) for number in (1, 2, 3))
+CANDIDATES_TURN = Rollout(present=FIRST, candidate=SECOND, turn=TrialTurn(number=3, is_candidates=True))
+
+
+def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:
+    return [one for one in instructions if isinstance(one, kind)]
+
+
+def loaded(ref: ReleaseRef, manifest: Manifest, policy: FixedPolicy | None = None, at_s: float = 1.0) -> ReleaseLoaded:
+    file = StoredFile(path="manifest.json", sha256=ref.sha256, num_bytes=1)
+    model = ModelCopied(key=f"tiny@{manifest.version}", manifest=manifest, file=file, at_s=at_s)
+    return ReleaseLoaded(ref=ref, models=(model,), policy=policy, at_s=at_s)
+
+
+def with_both(node: Machine, policies: tuple[FixedPolicy | None, FixedPolicy | None] = (None, None)) -> Machine:
+    """The node uses FIRST, and holds SECOND as the candidate."""
+    assert of_kind(LoadRelease, tell(node, Rollout(present=FIRST, candidate=SECOND))) == [LoadRelease(ref=FIRST)]
+    assert of_kind(LoadRelease, node.handle(loaded(FIRST, OLD, policies[0]))) == [LoadRelease(ref=SECOND)]
+    assert not of_kind(KeepRelease, node.handle(loaded(SECOND, NEW, policies[1]))), "a candidate is not kept"
+    return node
+
+
+def device_with_both(decision: object = ON_DEVICE) -> Machine:
+    device = make_device(controller=True, max_in_flight=1000)
+    return with_both(device, (FixedPolicy("a", decision), FixedPolicy("b", decision)))
+
+
+def edge_with_both() -> Machine:
+    edge = server_of(make_identity("edge"), HostedModels([OLD]), None, Downstream(), controller=CONTROLLER.decode())
+    edge.handle(ConnectionChanged(source="controller", peer=CONTROLLER, change="opened", at_s=1.0))
+    return with_both(edge)
+
+
+def ask(device: Machine, request_id: int, version: str, at_s: float = 1.0) -> list[Instruction]:
+    return device.handle(received(Submit(request_id=request_id, model="tiny", deadline_s=60.0, version=version), [image()], at_s=at_s))
+
+
+def answer(device: Machine, request_id: int, version: str, at_s: float = 1.0) -> tuple[str, Outcome]:
+    """The engine that computes a request, and its outcome."""
+    (run,) = runs(ask(device, request_id, version, at_s))
+    (outcome,) = sent(device.handle(computed(request_id, at_s, at_s, [LOGITS])), "down")
+    return run.model, outcome
+
+
+def give_work(edge: Machine, request_id: int, version: str, at_s: float) -> list[Instruction]:
+    work = Work(request_id=request_id, decision=ON_EDGE, stage=0, budget_s=60.0, version=version)
+    return edge.handle(received(work, [image()], at_s=at_s))
+
+
+def second(node: Machine, at_s: float) -> list[Instruction]:
+    return node.handle(Tick(at_s=at_s, memory_bytes=1))
+
+
+def test_a_request_gets_the_version_that_it_names_and_hears_whose_turn_it_is() -> None:
+    device = device_with_both()
+    assert answer(device, 1, OLD.version)[1].next_version == ""
+    tell(device, CANDIDATES_TURN)
+    assert sent(device.handle(received(ManifestQuery(model="tiny"), at_s=1.0)), "down")[0].sha256 == SECOND.sha256
+    answers = [answer(device, number, version) for number, version in enumerate((OLD.version, NEW.version, ""), start=2)]
+    assert [(engine, outcome.next_version) for engine, outcome in answers] == [("tiny", NEW.version), (NEW_KEY, ""), (NEW_KEY, "")]
+    (report,) = sent(second(device, 2.0), "controller")
+    assert [(origin.digest[0], origin.turn) for origin in report.origins] == [("a", None), ("a", None), ("b", 3), ("b", 3)]
+    assert report.release == ReleaseView(present=1, held=(1, 2))
+
+
+def test_a_turn_ends_without_the_controller() -> None:
+    device = device_with_both()
+    tell(device, CANDIDATES_TURN)
+    assert [answer(device, number, "")[0] for number in range(MAX_TURN_REQUESTS + 1)] == [NEW_KEY] * MAX_TURN_REQUESTS + ["tiny"]
+
+
+def test_a_request_keeps_its_version_through_a_change_and_a_late_client_is_told_the_new_one() -> None:
+    device = device_with_both(ON_EDGE)
+    assert sent(ask(device, 1, OLD.version), "up")[0].version == OLD.version
+    assert of_kind(KeepRelease, tell(device, Rollout(present=SECOND))) == [KeepRelease(ref=SECOND)]
+    assert sent(ask(device, 2, OLD.version, 1.1), "up")[0].version == OLD.version, "a busy client has not heard of it yet"
+    out = second(device, 1.0 + HANDOVER_S)
+    assert [run.model for run in runs(out)] == ["tiny"], "the edge is lost, and the device computes what the request began with"
+    (refusal,) = sent(ask(device, 3, OLD.version, 4.0), "down")
+    assert (refusal.status, refusal.next_version, device.node.counters["failed_bad_input"]) == ("bad_input", NEW.version, 0)
+    assert not of_kind(DropModel, second(device, 5.0 + LINGER_S)), "two requests still need it"
+
+
+@pytest.mark.parametrize(("others", "is_sent"), [((), False), ((NEW.version,), True)])
+def test_the_device_computes_a_version_that_the_edge_lacks(others: tuple[str, ...], is_sent: bool) -> None:
+    device = device_with_both(ON_EDGE)
+    edge = NodeTelemetry(tier="edge", versions={"tiny": OLD.version}, other_versions=others)
+    device.handle(received(Pong(sequence=1, nodes=(edge,)), at_s=1.0, source="up"))
+    out = ask(device, 1, NEW.version)
+    assert [work.version for work in sent(out, "up")] == [NEW.version] * is_sent
+    assert [run.model for run in runs(out)] == [NEW_KEY] * (not is_sent)
+
+
+def test_an_edge_keeps_a_version_while_a_late_device_needs_it() -> None:
+    edge = edge_with_both()
+    assert edge.node.telemetry(1.0)[0].other_versions == (NEW.version,)
+    second(edge, 1.0)
+    assert sent(tell(edge, Rollout(present=SECOND)), "controller")[0].release.present == 2
+    for number in range(1, 4):
+        at_s = number * (LINGER_S - 1)
+        assert not of_kind(DropModel, second(edge, at_s))
+        assert [run.model for run in runs(give_work(edge, number, OLD.version, at_s))] == ["tiny"]
+        edge.handle(computed(number, at_s, at_s, [LOGITS]))
+    assert of_kind(DropModel, second(edge, 4 * LINGER_S)) == [DropModel(key="tiny")]
+    assert sent(give_work(edge, 9, OLD.version, 50.0), "down")[-1].status == "peer_lost"
+    assert [run.model for run in runs(give_work(edge, 10, NEW.version, 50.0))] == [NEW_KEY]
+
+
+def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_rarely() -> None:
+    device = make_device(controller=True, policy=FixedPolicy("a"))
+    tried_at_s = []
+    tell(device, Rollout(present=SECOND))
+    device.handle(ReleaseLoaded(ref=SECOND, error="no space" + "!" * 1000, at_s=1.0))
+    for at_s in range(2, 200):
+        if of_kind(LoadRelease, second(device, at_s)):
+            tried_at_s.append(at_s)
+            device.handle(ReleaseLoaded(ref=SECOND, error="no space", at_s=at_s))
+    assert tried_at_s == [3, 7, 15, 31, 63, 123, 183]
+    policy = device.status(0, 200.0).policy
+    assert (policy.digest, policy.trouble) == ("a" * 64, "cannot use its controller's release: no space")
+    assert of_kind(LoadRelease, second(device, 300.0))
+    device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 300.0))
+    assert device.status(0, 300.0).policy.trouble == ""
+
+
+def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
+    edge = edge_with_both()
+    tell(edge, Rollout(present=FIRST, candidate=THIRD))
+    assert of_kind(CancelLoad, tell(edge, Rollout(present=SECOND)))
+    out = edge.handle(ReleaseLoaded(ref=THIRD, error="stopped", at_s=1.0))
+    assert (of_kind(LoadRelease, out), edge.node.releases.view.error) == ([LoadRelease(ref=SECOND)], "")
+
+
+def test_a_controller_with_a_policy_in_python_is_asked_again() -> None:
+    device = device_with_both()
+    assert of_kind(KeepRelease, tell(device, Rollout())) == [KeepRelease(ref=None)]
+    assert [type(message) for message in sent(ask(device, 1, ""), "controller")] == [Observation]
