@@ -5,9 +5,6 @@ The device's host is a process of its own, which runs this module.
 
 from __future__ import annotations
 
-from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.keys.identity import split_address
-
 import itertools
 import signal
 import subprocess
@@ -21,6 +18,8 @@ import pytest
 from benchmarks.network import Network, Site, become_device, why_impossible
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.store import ArtifactStore
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import ControllerReport, Decision, Outcome, StatusQuery
 from drlctl.runtime.transport.session import Session

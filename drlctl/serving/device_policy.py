@@ -18,7 +18,7 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Decided, Observation
 from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.runtime.protocol.policy import DevicePolicy, OwnDecision
+from drlctl.runtime.protocol.policy import OwnDecision
 from drlctl.serving.decisions import GuardedPolicy, prepare
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import DeviceFallback

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.protocol.identity import HostedModel
-
 import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation, Outcome, Pong, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.identity import HostedModel
 from tests.runtime.protocol.peers.test_handover import LEFT, RIGHT, beside, busy_edge, given_to
 from tests.runtime.protocol_helpers import decision, image, make_device, make_node, received, runs, sent, submit, tiny_manifest, work
 

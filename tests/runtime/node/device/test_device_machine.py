@@ -15,7 +15,6 @@ from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation
 from drlctl.runtime.node.device.decider import CONTROLLER_STRIKES
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source, Undelivered
-from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (
