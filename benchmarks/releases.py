@@ -2,8 +2,9 @@
 
 A controller, a cloud, an edge and two devices run on this host, each with its own key and its own files.  The edge's are on a small
 tmpfs.  The first device is emulated to be five times slower, so that it offloads.  A client sends it 40 requests a second with the
-deadline of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  Every other process is killed
-at random moments, and started again.  Each version has other weights and other classes.
+deadline of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a
+client too, because it votes in trials.  Every process but the first device is killed at random moments, and started again. Each version
+has other weights and other classes.
 """
 
 from __future__ import annotations
@@ -170,9 +171,9 @@ def is_settled(status: SystemStatus) -> bool:
 class Load(threading.Thread):
     """Sends requests until `stop`, and counts what became of them by `phase`."""
 
-    def __init__(self, site: Site, versions: list[Version], inputs: np.ndarray) -> None:
+    def __init__(self, site: Site, device: str, versions: list[Version], inputs: np.ndarray) -> None:
         super().__init__()
-        self._site, self._inputs = site, inputs
+        self._site, self._device, self._inputs = site, device, inputs
         self._versions = {version.name: version for version in versions}
         self._stopping = threading.Event()
         self.phase = ""
@@ -187,7 +188,7 @@ class Load(threading.Thread):
         asyncio.run(self._send_all())
 
     async def _send_all(self) -> None:
-        async with AsyncClient(self._site.addresses["device"], keys=self._site.site / "keys") as client, asyncio.TaskGroup() as tasks:
+        async with AsyncClient(self._site.addresses[self._device], keys=self._site.site / "keys") as client, asyncio.TaskGroup() as tasks:
             due_s = time.monotonic()
             while not self._stopping.is_set():
                 tasks.create_task(self._ask(client, random.randrange(NUM_INPUTS), self.counts.setdefault(self.phase, Counter())))
@@ -280,7 +281,7 @@ def main() -> None:
         factor = load_manifest(slow.folder).full_reference_s / load_manifest(for_damage.folder).full_reference_s
         site = Site(stack, folder, usual[0])
         site.until(is_settled)
-        load = Load(site, [*usual, for_disk, for_damage, slow], inputs)
+        load, other = (Load(site, name, [*usual, for_disk, for_damage, slow], inputs) for name in ("device", "other"))
         phases: dict[str, Callable[[], object]] = {
             "kill -9": lambda: roll_with_kills(site, usual, arguments.orders, random.Random(arguments.seed)),
             "full disk": lambda: roll_onto_full_disk(site, for_disk),
@@ -288,8 +289,9 @@ def main() -> None:
             f"{factor:.0f} times slower": lambda: site.order(f"release {slow.folder}"),
         }
         load.phase = next(iter(phases))
-        load.start()
-        stack.callback(load.stop)
+        for each in (load, other):
+            each.start()
+            stack.callback(each.stop)
         for load.phase, run in phases.items():
             print(f"\n== {load.phase}", flush=True)
             run()
@@ -298,8 +300,9 @@ def main() -> None:
     print(f"\nkilled: {dict(site.num_kills)}; the host's load is {os.getloadavg()[1]:.1f} on {os.cpu_count()} cores")
     for phase, counts in load.counts.items():
         print(f"{phase}: {dict(counts)}")
+    print(f"the device that was killed: {dict(other.counts[''])}")
     total = sum(load.counts.values(), Counter[str]())
-    print(f"wrong answers: {total['wrong']} (largest error {load.largest_error:.3f})")
+    print(f"wrong answers: {total['wrong'] + other.counts['']['wrong']} (largest error {max(load.largest_error, other.largest_error):.3f})")
     print(f"in time: {total['in time']} of {total['sent']} ({total['in time'] / total['sent']:.3%})")
     print(f"releases of the nodes at the end: { ({name: node.release.present for name, node in status.nodes.items()}) }")
 

@@ -112,7 +112,17 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     ]
     return SystemStatus(
         processes=named,
-        problems=(*down, *upgrades, *lost, *_other_versions(named), *stopping, *refused, *_unloaded(named), *_troubles(named), *_drifts(named)),
+        problems=(
+            *down,
+            *upgrades,
+            *lost,
+            *_other_versions(named),
+            *stopping,
+            *refused,
+            *_unloaded(named),
+            *_troubles(named),
+            *_drifts(named),
+        ),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -19,7 +19,7 @@ from drlctl.serving.drift import DriftWatch
 from drlctl.serving.site.releases import Way
 
 NO_REQUESTS_S = 5.0
-"""After this time without a request, a trial says that it waits for some."""
+"""After this time without a request, a trial says that it waits for those of a device."""
 
 
 @dataclass(slots=True)
@@ -62,8 +62,9 @@ class Candidate:
         self._comparison = RequestComparer(replace(deployed.loaded.cost_model, objective=present.loaded.cost_model.objective))
         self.trial: Trial | None = None
         """None while the nodes fetch it."""
-        self.has_requests = True
-        self._counted_at_s = math.inf
+        self.silent: list[str] = []
+        """The devices that have lately had no request for its trial."""
+        self._counted_at_s: dict[str, float] = {}
         if state is not None:
             self.begin_trial(state)
 
@@ -83,11 +84,11 @@ class Candidate:
         """How far it is."""
         return self.trial.phase if self.trial is not None else "fetching"
 
-    def notice_time(self, at_s: float) -> None:
-        """Set `has_requests`: whether the trial has lately had one that counts."""
+    def find_silent(self, devices: Collection[str], at_s: float) -> None:
+        """Set `silent`, given the names of the connected devices."""
         if self.trial is not None:
-            self._counted_at_s = min(self._counted_at_s, at_s)
-            self.has_requests = at_s - self._counted_at_s < NO_REQUESTS_S
+            self._counted_at_s = {name: self._counted_at_s.get(name, at_s) for name in devices}
+            self.silent = [name for name, counted_at_s in self._counted_at_s.items() if at_s - counted_at_s >= NO_REQUESTS_S]
 
     def turn_of(self, device_id: str, name: str) -> TrialTurn | None:
         """The present turn if this device takes part.  A learner's policy is tried only where its cost model fits."""
@@ -107,7 +108,7 @@ class Candidate:
         """Count a request for the shadow or the trial."""
         if self.trial is None or origin.observation.model not in self._tested:
             return
-        self._counted_at_s = at_s
+        self._counted_at_s[name] = at_s
         is_own = not self.is_learners or (ended.decided_by == "policy" and origin.digest == self.deployed.loaded.digest)
         self.trial.reported(name, origin.turn, cost, has_failed=ended.status != "ok", is_of_candidate=is_own)
         if self.trial.is_shadowing(name) and origin.reason in ("policy", "drift") and ended.decision is not None:

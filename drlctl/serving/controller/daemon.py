@@ -29,8 +29,7 @@ import numpy as np
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, MalformedMessage, OtherVersion
-from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.software import SOFTWARE_VERSION

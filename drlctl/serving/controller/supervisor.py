@@ -153,12 +153,12 @@ class Supervisor:
     def _progress(self, candidate: Candidate) -> str:
         if candidate.trial is None:
             late = [node.name for node in self.holdings.without(candidate.number)]
-            more = f" and {len(late) - MAX_NAMED} more" if len(late) > MAX_NAMED else ""
-            return f"{candidate.name} is being fetched" + (f": it waits for {', '.join(late[:MAX_NAMED])}{more}" if late else "")
+            return f"{candidate.name} is being fetched" + (f": it waits for {_listed(late)}" if late else "")
         place = "in the shadow" if candidate.phase == "shadow" else "on trial"
-        return f"{candidate.name} is {place}: {candidate.trial.progress:.0%} done" + (
-            "" if candidate.has_requests else "; it waits for requests"
-        )
+        text = f"{candidate.name} is {place}: {candidate.trial.progress:.0%} done"
+        if not self.devices:
+            return f"{text}; it waits for a device"
+        return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text
 
     @property
     def troubles(self) -> dict[str, str]:
@@ -208,6 +208,8 @@ class Supervisor:
     def tick(self, at_s: float) -> None:
         """Forget silent nodes, and let the time of a trial pass."""
         self.holdings.tick(at_s)
+        if self._candidate is not None:
+            self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
         for device_id, device in list(self.devices.items()):
             if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
                 self._tell("a device is silent", "device", self.devices.pop(device_id).name, "warning")
@@ -219,7 +221,6 @@ class Supervisor:
         if (candidate := self._candidate) is None:
             return
         phase = candidate.phase
-        candidate.notice_time(at_s)
         if candidate.trial is not None:
             candidate.trial.advance((device.name for device in self.devices.values()), at_s)
             if candidate.trial.verdict is not None:
@@ -371,3 +372,7 @@ class Supervisor:
         log_state(text, {name: value}, level)
         self.history.note(f"{text}: {value}", device)
         return f"{text}: {value}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")
