@@ -53,10 +53,10 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router
 from drlctl.serving.controller.file_server import FileServer
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
-from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.controller.release_keeper import ReleaseKeeper
 from drlctl.serving.controller.release_source import ReleaseSource
+from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
