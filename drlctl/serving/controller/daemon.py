@@ -33,6 +33,7 @@ from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
@@ -139,10 +140,11 @@ class Daemon:
             raise InvalidConfig("the releases of a site have bundles: give either --policy or --site")
         self._config = config
         self._page = ""
-        self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
         self.metrics = Metrics(self.ready)
-        others = [load_cost_model(path, self._source.signers()) for path in config.cost_models]
+        signers = Keyring(config.keys).signers() if config.keys is not None else None
+        others = [load_cost_model(path, signers) for path in config.cost_models]
         self._recorder = Recorder(config.learning) if config.learning is not None else None
+        self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
         self._supervisor = Supervisor(self._source.first, self.metrics, others, config.max_drift, self._recorder)
         self._rollout = self._supervisor.rollout()
         """As the nodes were last told."""
