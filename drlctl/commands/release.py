@@ -34,7 +34,7 @@ def command(
     site: ReleaseSiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Roll out new models or a new policy to all nodes of a site.
+    """Roll out new models or a new policy to a site.
 
     Run it on the controller's host.  The nodes fetch the release while they serve.  When they all hold it, a quarter of the requests
     tries it.  It is withdrawn if failures or cost rise, and then the exit code is 1.  Ctrl-C ends only the waiting.

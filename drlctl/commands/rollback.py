@@ -8,7 +8,7 @@ from drlctl.console.output import note
 
 
 def command(wait: WaitOption = True, site: ReleaseSiteOption = None, as_json: JsonOption = False) -> None:
-    """Go back to a site's previous release, without a trial.
+    """Go back to a site's previous release.
 
     Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
     """
