@@ -36,7 +36,7 @@ EXIT_CODES: dict[int, str] = {
     65: "a bundle, profile, picture, decision or model that cannot be used",
     69: "a node or controller does not answer, or an extra is not installed",
     INTERNAL: "a node did not start, or drlctl has a fault",
-    76: "a peer does not speak drlctl's protocol, or one of the two needs an upgrade",
+    76: "a peer does not speak drlctl's protocol, or not this version of it",
     78: "wrong scenario or configuration; the message names the key",
     128 + signal.SIGINT: "interrupted (Ctrl-C)",
     128 + signal.SIGTERM: "ended by SIGTERM",
