@@ -1,7 +1,7 @@
 """Benchmark of releases under load: rollouts and rollbacks with kill -9, a full disk, a damaged file, and a slow release.  Needs root.
 
 A controller, a cloud, an edge and two devices run on this host, each with its own key and its own files.  The edge's are on a small
-tmpfs.  The first device is emulated to be five times slower, so that it offloads.  A client sends it 40 requests a second with the
+tmpfs.  The first device is emulated to be five times slower, so that it offloads.  A client sends it 20 requests a second with the
 deadline of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a
 client too, because it votes in trials.  Every process but the first device is killed at random moments, and started again. Each version
 has other weights and other classes.
@@ -41,12 +41,12 @@ from drlctl.serving.site.releases import ReleaseFolder, publish
 from drlctl.system.status import Questions, SystemStatus
 from drlctl.workflows.generalist import generalist_bundle
 
-RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 40, 16, 48, 48, 40 << 20
+RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
 NODES = {"cloud": "", "edge": "cloud", "device": "edge", "other": "edge"}
 """Node -> the one above it."""
 KILLED = ("controller", "cloud", "edge", "other")
-TOLERANCE = 0.05
-"""Of an output, relative to the largest one.  Quantised variants and codecs stay below it; another version is off by about 1."""
+EXACT, LOSSY = 1e-4, 0.15
+"""Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise.  Stages of two versions give about 1."""
 
 
 class Version:
@@ -178,7 +178,8 @@ class Load(threading.Thread):
         self._stopping = threading.Event()
         self.phase = ""
         self.counts: dict[str, Counter[str]] = {}
-        self.largest_error = 0.0
+        self.largest_error = self.slowest_s = 0.0
+        self.failures: list[str] = []
 
     def stop(self) -> None:
         self._stopping.set()
@@ -201,12 +202,17 @@ class Load(threading.Thread):
             answer = await client.infer(self._inputs[index : index + 1])
         except DrlctlError as exc:
             counts[f"failed, {type(exc).__name__}"] += 1
+            self.failures.append(f"{time.strftime('%H:%M:%S')} {exc}")
             return
         got, expected = answer.tensors["y"][0], self._versions[answer.version].expected[index]
         error = float(np.abs(got - expected).max() / np.abs(expected).max()) if got.shape == expected.shape else np.inf
         self.largest_error = max(self.largest_error, error)
         counts.update(["in time", f"on {answer.computed_on}"])
-        counts["wrong"] += not error <= TOLERANCE
+        decision = answer.outcome.decision
+        is_exact = decision is not None and (decision.variant, decision.codec) == ("fp32", "identity")
+        counts["exact"] += is_exact
+        counts["wrong"] += not error <= (EXACT if is_exact else LOSSY)
+        self.slowest_s = max(self.slowest_s, answer.outcome.latency_s)
 
 
 def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: random.Random) -> None:
@@ -277,7 +283,7 @@ def main() -> None:
         if arguments.logs is not None:
             stack.callback(lambda: [shutil.copy(log, arguments.logs) for log in folder.glob("*.log")])
         *usual, for_disk, for_damage = (Version(folder, seed, 1, inputs) for seed in range(5))
-        slow = Version(folder, 5, 11, inputs)
+        slow = Version(folder, 5, 16, inputs)
         factor = load_manifest(slow.folder).full_reference_s / load_manifest(for_damage.folder).full_reference_s
         site = Site(stack, folder, usual[0])
         site.until(is_settled)
@@ -303,7 +309,9 @@ def main() -> None:
     print(f"the device that was killed: {dict(other.counts[''])}")
     total = sum(load.counts.values(), Counter[str]())
     print(f"wrong answers: {total['wrong'] + other.counts['']['wrong']} (largest error {max(load.largest_error, other.largest_error):.3f})")
-    print(f"in time: {total['in time']} of {total['sent']} ({total['in time'] / total['sent']:.3%})")
+    print(f"in time: {total['in time']} of {total['sent']} ({total['in time'] / total['sent']:.3%}), the slowest in {load.slowest_s:.2f} s")
+    for failure in load.failures[:: 1 + len(load.failures) // 20]:
+        print(f"  {failure}")
     print(f"releases of the nodes at the end: { ({name: node.release.present for name, node in status.nodes.items()}) }")
 
 

@@ -34,8 +34,7 @@ class Holdings:
     def __init__(self) -> None:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
         self._started_at_s: float | None = None
-        self._awaited = 0
-        self._awaited_since_s = 0.0
+        self._awaited_since_s: float | None = None
         self._most_since_s: float | None = None
 
     def read(self, node_id: str, connection: bytes, report: NodeReport, forget_at_s: float) -> None:
@@ -78,17 +77,18 @@ class Holdings:
         """The nodes that do not hold this release."""
         return [report for report in self.reports if number not in report.release.held]
 
+    def begin_waiting(self) -> None:
+        """There is a new candidate."""
+        self._awaited_since_s = None
+        self._most_since_s = None
+
     def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
         """Whether requests may have this release.  No single device holds it up for long, but each server does, except in a rollback."""
-        if number != self._awaited:
-            self._awaited = number
-            self._awaited_since_s = at_s
-            self._most_since_s = None
+        self._awaited_since_s = at_s if self._awaited_since_s is None else self._awaited_since_s
         if self._started_at_s is None or at_s - self._started_at_s < GATHER_S:
             return False
         late = self.without(number)
         if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
-            self._awaited = 0
             return True
         num_devices = sum(report.tier == "device" for report in self.reports)
         if any(report.tier != "device" for report in late) or 2 * len(late) >= num_devices:

@@ -307,6 +307,7 @@ class Supervisor:
             return
         self._candidate = candidate
         if candidate.trial is None and candidate.has_new_models:
+            self.holdings.begin_waiting()
             self._tell("a candidate is being fetched", "release", candidate.name)
         elif candidate.trial is None:
             self._begin(candidate)

@@ -17,7 +17,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
-from drlctl.runtime.artifacts.release import ReleasedModel, is_signed_by, read_release
+from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost
 from drlctl.runtime.host.job_thread import JobThread
@@ -143,7 +143,7 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
         release = read_release(data)
         keys = self._config.signers_dir
         is_trusted = keys is None or is_signed_by(data, Keyring(keys).signers())
-        models = self._models_of(release.models, is_trusted) if self._config.takes_released_models else ()
+        models = self._models_of(release, is_trusted)
         hashes = [ref.sha256, *(file.sha256 for file in release.bundle.files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)
         manifests = [self._manifest(model, session) for model in models]
@@ -163,12 +163,18 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
         self._hashes[ref] = hashes
         return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policy=policy, at_s=0.0)
 
-    def _models_of(self, models: Sequence[ReleasedModel], is_trusted: bool) -> Sequence[ReleasedModel]:
-        if not models:
+    def _models_of(self, release: Release, is_trusted: bool) -> Sequence[ReleasedModel]:
+        """Those that the node takes."""
+        for own in self._own_models:
+            if (version := release.versions.get(own.model, own.version)) != own.version:
+                raise InvalidRelease(f"the node has its own version of {own.model}, not {version}: start it with --released")
+        if not self._config.takes_released_models:
+            return ()
+        if not release.models:
             raise InvalidRelease("the release has no models: give the node its own, or start the controller with `drlctl serve --site`")
         if not is_trusted:
             raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
-        return models
+        return release.models
 
     def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
         manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")

@@ -1,0 +1,189 @@
+"""A site's releases from its folder to the answers of live nodes, with keys."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import threading
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.fronts.http.front import HttpFront
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.errors import InvalidBundle, InvalidInput, InvalidRelease
+from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.messages import ReleaseRef
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import NodeLoop
+from drlctl.runtime.node.provision import provide
+from drlctl.runtime.node.workers.release_loader import ReleaseLoader
+from drlctl.runtime.protocol.events import LoadRelease
+from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.device_policy import DeviceBundles
+from drlctl.serving.http_status import PagesConfig
+from drlctl.serving.node_metrics import NodeHealth
+from drlctl.serving.site.releases import NUM_KEPT, ReleaseFolder, publish
+from drlctl.system.client import Client
+from drlctl.workflows.generalist import generalist_bundle
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import daemon, until
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
+
+pytestmark = pytest.mark.slow
+
+
+class Built(NamedTuple):
+    folder: Path
+    version: str
+    bundle: Bundle
+
+
+@pytest.fixture(scope="module")
+def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
+    """Two classifiers of colours with one name, for pictures of different sizes.  Red is `c` for the first, and `x` for the second."""
+    built = []
+    for side, colours, head in (
+        (16, {"a": "blue", "b": "lime", "c": "red"}, EYE[:, ::-1]),
+        (24, {"x": "red", "y": "lime", "z": "blue"}, EYE),
+    ):
+        folder = tmp_path_factory.mktemp("version")
+        file = write(folder, f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=head.copy())
+        options = ModelOptions(data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN))
+        model = build_spec(add_spec(str(file), options), folder)
+        built.append(Built(model, load_manifest(model).version, generalist_bundle(model)))
+    return built[0], built[1]
+
+
+@pytest.fixture
+def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
+    make_keys(tmp_path / "site" / "keys")
+    publish(tmp_path / "site", [versions[0].folder], versions[0].bundle)
+    return tmp_path / "site"
+
+
+@contextlib.contextmanager
+def joined(site: Path, tier: str, controller: str, upstream: str = "") -> Iterator[NodeLoop]:
+    config = NodeConfig(
+        name=tier, tier=tier, keys=str(site / "keys"), controller=controller, upstream=upstream, store_dir=str(site.parent / tier)
+    )
+    with NodeLoop(config, policies=DeviceBundles(keys=site / "keys")) as node:
+        thread = threading.Thread(target=node.run)
+        thread.start()
+        try:
+            yield node
+        finally:
+            node.stop()
+            thread.join()
+
+
+def red_picture() -> bytes:
+    Image.new("RGB", (40, 40), "red").save(file := io.BytesIO(), "png")
+    return file.getvalue()
+
+
+@pytest.mark.live
+@pytest.mark.timed
+def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the_controller(
+    site: Path, versions: tuple[Built, Built], run_here: RunHere
+) -> None:
+    old, new = versions
+    right = {(old.version, "c"), (new.version, "x")}
+    keys = site / "keys"
+    with contextlib.ExitStack() as stack:
+        controller = stack.enter_context(daemon(f"--site={site}"))
+        edge = stack.enter_context(joined(site, "edge", controller.address))
+        device = stack.enter_context(joined(site, "device", controller.address, edge.address))
+        busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
+        front = stack.enter_context(contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
+        front.open(device.address, device.machine.node.models.versions.keys(), device.local, keys)
+        answers: list[tuple[str, str | None]] = []
+
+        def ask() -> None:
+            answer = busy.infer(red_picture(), deadline_s=30.0)
+            with urllib.request.urlopen(f"{front.address}/v2/models/net/infer?deadline_s=30", red_picture()) as response:
+                over_http = json.load(response)
+            answers.extend([(answer.version, answer.answer), (over_http["model_version"], over_http["answer"])])
+
+        def has_asked_and_runs(number: int) -> bool:
+            ask()
+            view = ReleaseFolder(site).state().view
+            return view.present == number and not view.behind
+
+        assert idle.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        publish(site, [new.folder], new.bundle, "direct")
+        until(lambda: has_asked_and_runs(2), 60.0)
+        assert (answers[0], answers[-1], set(answers)) == ((old.version, "c"), (new.version, "x"), right)
+        assert idle.infer(red_picture(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").answer == "x"
+        with pytest.raises(InvalidInput):
+            busy.infer(red_picture(), version=old.version)
+
+        done = run_here("rollback", "--site", str(site), cwd=site)
+        assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "release 1 runs on 2 of 2 connected nodes")
+        assert busy.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        ask()
+        assert answers[-2:] == [(old.version, "c")] * 2
+        assert run_here("rollback", "--site", str(site), cwd=site).returncode == 65
+    with joined(site, "device", controller.address) as device, Client(device.address, keys=keys) as client:
+        assert client.infer(red_picture(), deadline_s=30.0).answer == "c"
+
+
+@pytest.mark.live
+def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_again(site: Path, versions: tuple[Built, Built]) -> None:
+    keys, store = site.parent / "keys", site.parent / "store"
+    make_keys(keys)
+    allow(site / "keys", "edge", Keyring(keys).own.public, ("peer",))
+    file = ReleaseFolder(site).read(1).file
+    job = LoadRelease(ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0))
+    with daemon(f"--site={site}") as controller, Context(str(keys)) as context:
+
+        def error(**own: object) -> str:
+            config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store), **own)
+            with contextlib.closing(
+                ReleaseLoader(config, context, provide(config, "edge", None, context, ""), None, lambda: None)
+            ) as loader:
+                loader.submit(job)
+                until(lambda: bool(loader.done), 30.0)
+                return loader.done[0].error
+
+        allow(keys, "site", Keyring(site / "keys").own.public, ("controller",))
+        assert "no trusted key has signed" in error()
+        allow(keys, "site", Keyring(site / "keys").own.public, ("trainer",))
+        assert error() == ""
+        for path in store.iterdir():
+            path.write_bytes(b"damaged")
+        assert error() == ""
+        assert "its own version" in error(model_dirs=(str(versions[1].folder),))
+
+
+def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site: Path, versions: tuple[Built, Built]) -> None:
+    old, new = versions
+    folder = ReleaseFolder(site)
+    with pytest.raises(InvalidBundle, match=f"got version {new.version}"):
+        publish(site, [new.folder], None)
+    for _ in range(NUM_KEPT + 1):
+        publish(site, [new.folder], new.bundle)
+    assert folder.numbers() == list(range(3, NUM_KEPT + 3))
+    assert not folder.store.has(stored_files(load_manifest(old.folder))[0].sha256)
+    folder.check_files(folder.read(3))
+
+
+def test_a_changed_release_is_refused(site: Path) -> None:
+    path = site / "releases" / "1.json"
+    signers = Keyring(site / "keys").signers()
+    assert ReleaseFolder(site).read(1, signers).release.author == "operator"
+    path.write_bytes(path.read_bytes().replace(b'"operator"', b'"learner"'))
+    with pytest.raises(InvalidRelease, match="was changed"):
+        ReleaseFolder(site).read(1, signers)
