@@ -46,7 +46,7 @@ NODES = {"cloud": "", "edge": "cloud", "device": "edge", "other": "edge"}
 """Node -> the one above it."""
 KILLED = ("controller", "cloud", "edge", "other")
 EXACT, LOSSY = 1e-4, 0.15
-"""Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise.  Stages of two versions give about 1."""
+"""Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise.  Two versions differ by about 1."""
 
 
 class Version:
