@@ -10,6 +10,8 @@ import http.client
 import io
 import json
 import os
+import socket
+import socketserver
 import sys
 import threading
 import time
@@ -85,6 +87,20 @@ def _litserve_class() -> Any:
     return type("ForLitserve", (litserve.LitAPI,), {**methods, "__module__": "peer_programs"})
 
 
+def serve_socket(port: int) -> None:
+    """The least that a server can do: a thread for each connection reads a length and a file, and writes the logits."""
+
+    class Handler(socketserver.StreamRequestHandler):
+        disable_nagle_algorithm = True
+
+        def handle(self) -> None:
+            while length := self.rfile.read(4):
+                self.wfile.write(predictor()(self.rfile.read(int.from_bytes(length, "little"))).tobytes())
+
+    socketserver.ThreadingTCPServer.allow_reuse_address = True
+    socketserver.ThreadingTCPServer(("127.0.0.1", port), Handler).serve_forever()
+
+
 def serve_mlserver(port: int) -> None:
     import mlserver
     import uvloop
@@ -119,6 +135,17 @@ def serve_litserve(port: int) -> None:
 
 
 # ---------------------------------------------------------------- applications: each function connects one caller
+
+
+def by_socket(port: int) -> Call:
+    connection = socket.create_connection(("127.0.0.1", port))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def call(content: bytes) -> np.ndarray:
+        connection.sendall(len(content).to_bytes(4, "little") + content)
+        return np.frombuffer(connection.recv(4000, socket.MSG_WAITALL), np.float32)
+
+    return call
 
 
 def by_grpc(port: int) -> Call:
@@ -181,6 +208,7 @@ def by_client(port: int, on_edge: bool = False) -> Call:
 
 CALLERS: dict[str, Callable[[int], Call]] = {
     "onnxruntime": lambda _: predictor(),
+    "socket": by_socket,
     "drlctl": by_client,
     "drlctl-http": by_binary_tensors,
     "drlctl-edge": lambda port: by_client(port, on_edge=True),
