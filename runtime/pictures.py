@@ -21,6 +21,7 @@ from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
 from drlctl.runtime.files import cache_dir, visible
+from drlctl.runtime.plain_jpeg import decode_plain, plain_size
 
 Mode = Literal["L", "RGB"]
 """Pillow's names for greyscale and colour."""
@@ -199,10 +200,13 @@ class Frame(NamedTuple):
         padded.paste(resized, (placed.left, placed.top))
         return padded
 
+    def needed_share(self, width: int, height: int) -> float:
+        """Share of the resolution of a picture of this size that the frame needs.  It is 1 unless the filter averages."""
+        return min(1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height)) if self.spec.averages else 1.0
+
     def reduce(self, image: Image.Image) -> None:
-        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more, if the filter averages."""
-        needed = REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(image.size)
-        if needed < 1 and self.spec.averages:
+        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more."""
+        if (needed := self.needed_share(*image.size)) < 1:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
 
@@ -242,6 +246,8 @@ class PictureHeader(NamedTuple):
 
 def read_header(source: Path | Buffer) -> PictureHeader:
     """The header of a picture file, or of its content.  Raises InvalidPicture."""
+    if (size := _plain_size(source, MAX_PIXELS)) is not None:
+        return PictureHeader(*size, is_animated=False)
     with _opened(source) as image:
         width, height = reversed(image.size) if _is_on_its_side(image) else image.size
         return PictureHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
@@ -261,6 +267,10 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
 
     Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`.
     """
+    size = _plain_size(source, max_pixels)
+    if size is not None and not isinstance(source, Path) and mode == "RGB" and frame is not None and frame.needed_share(*size) > 0.5:
+        with suppress(ValueError):  # Pillow's own way tells what is wrong
+            return frame.fit(decode_plain(source, size))
     with _opened(source, max_pixels) as image:
         full_size = image.size
         if frame is not None:
@@ -363,6 +373,11 @@ class PictureFiles:
 def decode_picture(data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS) -> np.ndarray:
     """The content of a picture file -> uint8 [1, C, H, W].  Raises InvalidPicture."""
     return np.ascontiguousarray(channels_first(read_picture(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
+
+
+def _plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
+    size = None if isinstance(source, Path) else plain_size(source)
+    return size if size is not None and math.prod(size) <= max_pixels else None
 
 
 def _size(picture: np.ndarray) -> str:

@@ -1,0 +1,48 @@
+"""JPEG files in colour without metadata, as cameras' streams and OpenCV write them.
+
+Pillow parses a header in Python, which takes 0.25 ms after a network has emptied the caches.  A request needs the header twice, so these
+files go straight to Pillow's decoder.  Source of the format: ITU-T T.81, annex B.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from PIL import Image
+
+_FRAMES = frozenset({0xFFC0, 0xFFC2})
+"""Markers of baseline and of progressive pictures."""
+_TABLES = frozenset({0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFFE})
+"""Markers of Huffman and quantisation tables, restart intervals, JFIF and comments."""
+_SCAN = 0xFFDA
+_MAX_SEGMENTS = 16
+_SEGMENT = struct.Struct(">HH")
+_FRAME = struct.Struct(">BHHB")
+
+
+def plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
+    """Width and height of such a file; None for any other content."""
+    if data[:2] != b"\xff\xd8":
+        return None
+    size = None
+    offset = 2
+    for _ in range(_MAX_SEGMENTS):
+        if offset + _SEGMENT.size + _FRAME.size > len(data):
+            break
+        marker, length = _SEGMENT.unpack_from(data, offset)
+        if marker == _SCAN:
+            return size
+        if marker in _FRAMES and size is None:
+            bits, height, width, channels = _FRAME.unpack_from(data, offset + _SEGMENT.size)
+            if (bits, channels) != (8, 3) or not width * height:
+                break
+            size = width, height
+        elif marker not in _TABLES or length < 2:
+            break
+        offset += 2 + length
+    return None
+
+
+def decode_plain(data: bytes | memoryview, size: tuple[int, int]) -> Image.Image:
+    """The picture in RGB.  `size` must be that of `plain_size`.  Raises ValueError if the file is damaged."""
+    return Image.frombytes("RGB", size, data, "jpeg", "RGB", "")
