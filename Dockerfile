@@ -12,9 +12,9 @@ RUN python3 -m venv /opt/drlctl && /opt/drlctl/bin/python /src/scripts/install.p
 FROM ${BASE}
 # A new volume gets the owner of the folder on which it is mounted.
 RUN useradd --uid 10001 --create-home --home-dir /var/lib/drlctl drlctl \
-    && install -d -o drlctl /shared /keys /keys/trainer /keys/client /keys/device /keys/edge /keys/cloud /keys/controller
+    && install -d -o drlctl /shared /passwords
 COPY --from=build /opt/drlctl /opt/drlctl
-ENV PATH=/opt/drlctl/bin:$PATH DRLCTL_KEYS=/keys
+ENV PATH=/opt/drlctl/bin:$PATH
 USER 10001
 WORKDIR /var/lib/drlctl
 ENTRYPOINT ["drlctl"]

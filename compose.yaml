@@ -1,7 +1,7 @@
-# A whole system on one host, with keys: see docs/how-to/containers.md. Speeds and links are emulated, as in the scenario `calm`.
+# A site on one host, with Prometheus and Grafana: see docs/how-to/containers.md.
 #
 #   docker compose up --detach --build
-#   docker compose run --rm client
+#   docker compose exec device drlctl infer /examples/seven.png
 name: drlctl
 
 x-locked: &locked
@@ -13,86 +13,70 @@ x-locked: &locked
 x-drlctl: &drlctl
   <<: *locked
   build: .
-  entrypoint: [sh, -c]  # addresses contain public keys, which the shell reads
-  environment: { DRLCTL_CACHE: /shared/cache }
+  entrypoint: [sh, -ec]
 
-x-server: &server
+x-machine: &machine
   <<: *drlctl
   restart: unless-stopped
   stop_grace_period: 15s
   mem_limit: 512m
-  depends_on: &after-setup
-    setup: { condition: service_completed_successfully }
+  depends_on:
+    tokens: { condition: service_completed_successfully }
   healthcheck:
-    test: SSL_CERT_FILE=/keys/http.pem python -c "import urllib.request as r; r.urlopen('https://localhost:7100/readyz')"
-    interval: 10s
+    test: python -c "import ssl, urllib.request as r; r.urlopen('https://localhost:7100/readyz', context=ssl._create_unverified_context())"
+    interval: 5s
     timeout: 5s
-    start_period: 60s
+    start_period: 5m
 
 services:
-  setup:
+  edge:
+    <<: *machine
+    build: { context: ., args: { EXTRAS: train } }  # the model that comes with drlctl is trained at the first start
+    mem_limit: 2g
+    depends_on: {}
+    command: [exec drlctl init digits-cnn --name edge --address edge --node-http 0.0.0.0:7100]
+    volumes: ["edge:/var/lib/drlctl"]
+    ports: ["127.0.0.1:7103:7103"]
+
+  tokens:
     <<: *drlctl
-    build: { context: ., args: { EXTRAS: train } }
-    command: [sh /setup.sh]
-    network_mode: none
-    volumes:
-      - ./examples/deploy/compose/setup.sh:/setup.sh:ro
-      - shared:/shared
-      - trainer-keys:/keys/trainer
-      - client-keys:/keys/client
-      - device-keys:/keys/device
-      - edge-keys:/keys/edge
-      - cloud-keys:/keys/cloud
-      - controller-keys:/keys/controller
+    depends_on:
+      edge: { condition: service_healthy }
+    command: ["for tier in device cloud; do drlctl token new $$tier --hours 1 | cut -d' ' -f3 >/shared/$$tier.join; done"]
+    volumes: ["edge:/var/lib/drlctl", "shared:/shared"]
 
   cloud:
-    <<: *server
-    command:
-      - exec drlctl node --tier cloud --scenario calm --emulate
-        --listen tcp://0.0.0.0:7000 --http 0.0.0.0:7100 --certificate /keys/http.pem
-    volumes: ["shared:/shared:ro", "cloud-keys:/keys:ro"]
-
-  edge:
-    <<: *server
-    command:
-      - exec drlctl node --tier edge --scenario calm --emulate
-        --listen tcp://0.0.0.0:7000 --http 0.0.0.0:7100 --certificate /keys/http.pem
-        --upstream tcp://$$(cat /shared/cloud.pub)@cloud:7000
-    volumes: ["shared:/shared:ro", "edge-keys:/keys:ro"]
+    <<: *machine
+    command: [exec drlctl join $$(cat /shared/cloud.join) --name cloud --address cloud --http 0.0.0.0:7100]
+    volumes: ["cloud:/var/lib/drlctl", "shared:/shared:ro"]
 
   device:
-    <<: *server
-    command:
-      - exec drlctl node --tier device --scenario calm --emulate
-        --listen tcp://0.0.0.0:7000 --http 0.0.0.0:7100 --certificate /keys/http.pem
-        --upstream tcp://$$(cat /shared/edge.pub)@edge:7000
-        --controller tcp://$$(cat /shared/controller.pub)@controller:7000 --bundle /shared/train/bundle
-    volumes: ["shared:/shared:ro", "device-keys:/keys:ro"]
+    <<: *machine
+    command: [exec drlctl join $$(cat /shared/device.join) --name device --http 0.0.0.0:7100]
+    volumes: ["device:/var/lib/drlctl", "shared:/shared:ro", "./examples:/examples:ro"]
 
-  controller:
-    <<: *server
-    command:
-      - exec drlctl serve /shared/train/bundle --verbose
-        --listen tcp://0.0.0.0:7000 --http 0.0.0.0:7100 --certificate /keys/http.pem
-    volumes: ["shared:/shared:ro", "controller-keys:/keys"]
-    ports: ["127.0.0.1:7103:7100"]
-
-  client:
+  # Gives Prometheus the certificates and passwords of the pages, but no secret key.
+  passwords:
     <<: *drlctl
-    profiles: [client]
+    depends_on:
+      cloud: { condition: service_healthy }
+      device: { condition: service_healthy }
     command:
-      - exec drlctl infer /examples/seven.png --deadline 0.2 --address tcp://$$(cat /shared/device.pub)@device:7000
-    volumes: ["shared:/shared:ro", "client-keys:/keys:ro", "./examples:/examples:ro"]
+      - copy() { install -D -m 644 -t /passwords/$$1 /of/$$2/keys/http.crt /of/$$2/keys/http.token; };
+        data=.local/share/drlctl;
+        copy controller edge/$$data/site; copy edge edge/$$data/site/node; copy cloud cloud/$$data/machine; copy device device/$$data/machine
+    volumes: ["edge:/of/edge:ro", "cloud:/of/cloud:ro", "device:/of/device:ro", "passwords:/passwords"]
 
   prometheus:
     <<: *locked
     image: docker.io/prom/prometheus:v3.5.0
     restart: unless-stopped
-    depends_on: *after-setup
+    depends_on:
+      passwords: { condition: service_completed_successfully }
     volumes:
       - ./examples/deploy/compose/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./examples/deploy/alerts.yml:/etc/prometheus/alerts.yml:ro
-      - shared:/shared:ro
+      - passwords:/passwords:ro
       - prometheus:/prometheus
     ports: ["127.0.0.1:9090:9090"]
 
@@ -111,12 +95,10 @@ services:
     ports: ["127.0.0.1:3000:3000"]
 
 volumes:
+  edge:
+  cloud:
+  device:
   shared:
-  trainer-keys:
-  client-keys:
-  device-keys:
-  edge-keys:
-  cloud-keys:
-  controller-keys:
+  passwords:
   prometheus:
   grafana:

@@ -124,6 +124,15 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
         yield
 
 
+def file_state(path: Path) -> object:
+    """A value that changes when the file is written, replaced or removed."""
+    try:
+        status = path.stat()
+    except OSError as exc:
+        return exc.errno
+    return status.st_mtime_ns, status.st_ino, status.st_size
+
+
 def encode_json(value: object) -> bytes:
     """Indented JSON of structs, mappings, sequences and scalars."""
     return msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"

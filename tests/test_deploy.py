@@ -13,9 +13,12 @@ import typer.main
 import yaml
 
 from drlctl.cli import app
+from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.site.services import Unit, controller_unit, node_unit, unit_text
 
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "examples" / "deploy"
+MACHINES = ("device", "edge", "cloud")
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 
 
@@ -26,11 +29,11 @@ def unknown_options(command: str, text: str) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["device", "edge", "cloud", "controller", "client"])
+@pytest.mark.parametrize("name", MACHINES)
 def test_a_container_has_valid_options_and_only_its_own_keys(name: str) -> None:
     (line,) = SERVICES[name]["command"]
     assert unknown_options(line.split()[2], line) == set()
-    assert [volume.partition(":")[0] for volume in SERVICES[name]["volumes"] if "keys" in volume] == [f"{name}-keys"]
+    assert {volume.partition(":")[0] for volume in SERVICES[name]["volumes"]} & set(MACHINES) == {name}
 
 
 def test_mounted_files_exist() -> None:
@@ -38,21 +41,26 @@ def test_mounted_files_exist() -> None:
     assert [source for source in sources if source.startswith(".") and not (ROOT / source).exists()] == []
 
 
+@pytest.fixture
+def units(tmp_path: Path) -> list[Unit]:
+    """Those of a first machine, in a folder whose name needs quoting."""
+    folder = tmp_path / 'my 100% "$site"'
+    prepare_site(folder)
+    return [controller_unit(folder), node_unit(folder / "node")]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["node", "controller", "learner"])
-def test_the_guide_gives_each_unit_valid_options(name: str) -> None:
-    unit = (DEPLOY / "systemd" / f"drlctl-{name}.service").read_text()
-    ((file, command),) = re.findall(r"EnvironmentFile=(\S+)\nExecStart=\S+ (\w+)", unit)
-    (options,) = re.findall(rf'{file}.*\nOPTIONS="([^"]+)"', (ROOT / "docs" / "deploy.md").read_text())
-    assert unknown_options(command, options) == set()
+def test_the_units_have_valid_options(units: list[Unit]) -> None:
+    for command, *options in (unit.arguments for unit in units):
+        assert unknown_options(command, " ".join(options)) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    units = list(shutil.copytree(DEPLOY / "systemd", tmp_path / "units").glob("*.service"))
+def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     for unit in units:
-        unit.write_text(unit.read_text().replace("/opt/drlctl/bin/drlctl", "/bin/true"))
-    done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
+        (tmp_path / unit.file_name).write_text(unit_text(unit, "root"))
+    done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True, check=False)
     assert [line for line in done.stderr.splitlines() if "drlctl" in line] == []
 
 

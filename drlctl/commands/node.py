@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, SetOption, pages_config
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, ProviderOption, SetOption, pages_config
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
 
 
@@ -86,14 +86,7 @@ def command(
         bool,
         typer.Option("--emulate/--no-emulate", help="Emulate the scenario's slow tiers and links; leave it off on real hosts."),
     ] = False,
-    provider: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME",
-            help="Execution provider of ONNX Runtime, such as cuda, openvino:GPU or cpu; may be repeated, and the next one is used if one"
-            " fails [default: that of the scenario, or else the fastest].",
-        ),
-    ] = None,
+    provider: ProviderOption = None,
     model_dir: Annotated[
         list[Path] | None,
         typer.Option(help="Folder of a built model; may be repeated [default: the scenario's models, built if needed]."),

@@ -49,6 +49,24 @@ CertificateOption = Annotated[
         help="PEM file with a certificate and its private key, for HTTPS; required if other hosts can reach --http [default: none].",
     ),
 ]
+SiteOption = Annotated[
+    Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site].")
+]
+MachineNameOption = Annotated[
+    str, typer.Option("--name", help="Name of this machine in the site, when it joins [default: the host's name].")
+]
+ServiceOption = Annotated[
+    bool, typer.Option("--service", help="Install systemd units, with sudo, that run it now and after each boot, and then return.")
+]
+ProviderOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--provider",
+        metavar="NAME",
+        help="Execution provider of ONNX Runtime, such as cuda, openvino:GPU or cpu; may be repeated, and the next one is used if one"
+        " fails [default: that of the scenario, or else the fastest].",
+    ),
+]
 DeviceOption = Annotated[
     str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: that of the running `drlctl up`].")
 ]

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption
-from drlctl.commands.rollout_text import ReleaseSiteOption, WaitOption, follow_order, print_releases
+from drlctl.commands.options import JsonOption, SiteOption
+from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.console.completion import complete_bundle, complete_model
 from drlctl.console.output import note
 
@@ -31,7 +31,7 @@ def command(
     ] = None,
     trial: Annotated[bool, typer.Option("--trial/--no-trial", help="Try it on a quarter of the requests first.")] = True,
     wait: WaitOption = True,
-    site: ReleaseSiteOption = None,
+    site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Roll out new models or a new policy to a site.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from drlctl.commands.options import JsonOption
-from drlctl.commands.rollout_text import ReleaseSiteOption, WaitOption, follow_order
+from drlctl.commands.options import JsonOption, SiteOption
+from drlctl.commands.rollout_text import WaitOption, follow_order
 from drlctl.console.output import note
 
 
-def command(wait: WaitOption = True, site: ReleaseSiteOption = None, as_json: JsonOption = False) -> None:
+def command(wait: WaitOption = True, site: SiteOption = None, as_json: JsonOption = False) -> None:
     """Go back to a site's previous release.
 
     Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.

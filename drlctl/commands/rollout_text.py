@@ -12,7 +12,6 @@ from drlctl.console.output import note, print_json, print_table, print_text
 if TYPE_CHECKING:
     from drlctl.serving.site.releases import Order
 
-ReleaseSiteOption = Annotated[Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE, or the user's own].")]
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Follow the rollout to its end.")]
 
 

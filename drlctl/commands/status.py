@@ -27,7 +27,9 @@ WINDOW = 5
 def command(
     address: Annotated[
         list[str] | None,
-        typer.Option(help="Address of a node or controller, as it prints it; may be repeated [default: those of the running `drlctl up`]."),
+        typer.Option(
+            help="Address of a node or controller, as it prints it; may be repeated [default: those of `drlctl up`, or of the site]."
+        ),
     ] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on until Ctrl-C, with the requests of the last 10 s.")] = False,
     insecure: InsecureOption = False,
@@ -40,16 +42,11 @@ def command(
     is 1.  With --json and --watch, each line is a JSON value.
     """
     from drlctl.runtime.transport.sockets import Context
-    from drlctl.system.state import find_running, state_path
-    from drlctl.system.status import Questions
+    from drlctl.system.status import Questions, find_processes
     from drlctl.system.status_screen import print_status
 
-    if address:
-        addresses = {one: one for one in address}
-    else:
-        running = find_running(state_path(state))
-        addresses = {**running.addresses, **({"controller": running.controller} if running.controller else {})}
-    with Context(insecure=insecure) as context, closing(Questions(context, addresses)) as questions:
+    addresses, keys = ({one: one for one in address}, "") if address else find_processes(state)
+    with Context(keys, insecure) as context, closing(Questions(context, addresses)) as questions:
         if watch:
             with suppress(KeyboardInterrupt):
                 _watch(questions.ask, as_json)

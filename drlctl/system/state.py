@@ -14,6 +14,9 @@ import psutil
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
 from drlctl.runtime.files import private_temporary_dir, user_id, write_json
+from drlctl.serving.site.folder import NODE_NAME, machine_dir, site_dir
+
+STATE_NAME = "running.json"
 
 
 class RunningState(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,7 +41,7 @@ def state_path(explicit: Path | None = None) -> Path:
 
     It is not in $XDG_RUNTIME_DIR, because that is removed when the user logs out, and jobs of cron do not know it.
     """
-    return explicit or Path(os.environ.get("DRLCTL_RUNTIME") or private_temporary_dir()) / "running.json"
+    return explicit or Path(os.environ.get("DRLCTL_RUNTIME") or private_temporary_dir()) / STATE_NAME
 
 
 def start_s(pid: int) -> float:
@@ -89,8 +92,10 @@ def read_state(path: Path) -> RunningState | None:
 
 
 def find_running(path: Path) -> RunningState:
-    """The published system.  Raises PeerLost if none runs."""
+    """The published system; in place of the default one, also this machine's node of a site.  Raises PeerLost if none runs."""
     state = read_state(path)
+    for folder in (machine_dir(), site_dir() / NODE_NAME) if path == state_path() else ():
+        state = state or read_state(folder / STATE_NAME)
     if state is None:
         raise PeerLost(f"no system is running (none is published in {path}); start one, or give the --address of a device")
     return state

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import msgspec
 
@@ -14,6 +15,9 @@ from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
+from drlctl.serving.site.folder import NODE_NAME, machine_dir, site_dir
+from drlctl.serving.site.machine import read_machine
+from drlctl.system.state import STATE_NAME, find_running, read_state, state_path
 
 ANSWER_S = 2.0
 """Time in which a process must answer."""
@@ -88,6 +92,20 @@ class Questions:
                 return message
             return Silent(reason=f"{self._addresses[name]}: {message.message}" if isinstance(message, Refused) else "it is no node")
         return None
+
+
+def find_processes(state: Path | None) -> tuple[dict[str, str], str]:
+    """The addresses of the processes to ask, by name, and the folder of the keys for that; empty for the user's own.
+
+    They are those of `drlctl up`; else this machine's node of a site, and its controller.  Raises PeerLost if there is neither.
+    """
+    if state is None and read_state(state_path()) is None:
+        for folder, keys in ((site_dir() / NODE_NAME, site_dir() / "keys"), (machine_dir(), machine_dir() / "keys")):
+            if (machine := read_machine(folder)) is not None:
+                running = read_state(folder / STATE_NAME)
+                return {**(running.addresses if running is not None else {}), "controller": machine.controller}, str(keys)
+    running = find_running(state_path(state))
+    return {**running.addresses, **({"controller": running.controller} if running.controller else {})}, ""
 
 
 def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:

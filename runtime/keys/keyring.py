@@ -13,25 +13,27 @@ import logging
 import os
 import secrets
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Literal, get_args
 
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.files import locked, private_temporary_dir, read_json, user_dir, user_id, write_atomically, write_json
+from drlctl.runtime.files import file_state, locked, private_temporary_dir, read_json, user_dir, user_id, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
 
-Role = Literal["client", "controller", "trainer", "peer", "learner", "edge", "operator"]
+Role = Literal["client", "controller", "trainer", "peer", "learner", "edge", "operator", "invited"]
 """`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs and measurements, and signs bundles.
 `peer`: a node, which passes requests and training messages on, and fetches models.
 `learner`: signs bundles for one scenario, which a controller tests before it uses them.
 `edge`: a node to which a device may send its requests, and with which an edge may exchange models and cached answers.
-`operator`: moves services between edges."""
+`operator`: moves services between edges.
+`invited`: a token or a removed machine, which may only ask a controller to be admitted."""
 ROLES: tuple[Role, ...] = get_args(Role)
 
 
@@ -47,6 +49,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it is the key of this keyring, which may do everything."""
     scenario: str = ""
     """Of a learner: the name of the scenario for which it is trusted."""
+    addresses: tuple[str, ...] = ()
+    """Of a server in a site: where a node of the tier below finds it."""
 
 
 class Keyring:
@@ -81,6 +85,10 @@ class Keyring:
         found = self._current().get(curve_public)
         return found is not None and not found.roles
 
+    def edges(self) -> tuple[str, ...]:
+        """The addresses of the keys with the role edge."""
+        return tuple(address for holder in self._current().values() if "edge" in holder.roles for address in holder.addresses)
+
     def signers(self) -> frozenset[str]:
         """Public keys whose signatures on bundles are trusted: the own one, and those of trainers."""
         return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "trainer" in each.roles)})
@@ -98,12 +106,7 @@ class Keyring:
 
     def _refresh(self) -> None:
         """Read the list again if it has changed. If it cannot be read, only the own key is left."""
-        path = self.folder / "allowed.json"
-        try:
-            status = path.stat()
-            state: object = (status.st_mtime_ns, status.st_ino, status.st_size)
-        except OSError as exc:
-            state = exc.errno
+        state = file_state(self.folder / "allowed.json")
         if state == self._state:
             return
         self._state = state
@@ -173,6 +176,14 @@ def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...], scenario: 
         if any(each.name == name and each.roles for each in others):
             raise InvalidConfig(f"another key has the name {name!r}: revoke it, or give another name")
         write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles, scenario=scenario)])
+
+
+def change_allowed(folder: Path, change: Callable[[tuple[Holder, ...]], Iterable[Holder]]) -> None:
+    """Replace the keys of others by a function of them.  Nothing is written if they stay the same.  Raises InvalidConfig and OSError."""
+    with locked(folder / ".lock"):
+        before = read_allowed(folder)
+        if (after := tuple(change(before))) != before:
+            write_json(folder / "allowed.json", after)
 
 
 def revoke(folder: Path, name_or_key: str) -> Holder:

@@ -15,6 +15,7 @@ Only durations are compared across hosts.
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files
     edges.py                a device's choice of its edge; the move of a service
+    site.py                 how a machine joins a site
     training_job.py, learning_task.py, computation_aware.py    configuration of a training job
     training.py             start, rounds and end of a training job
     raw_training_data.py    split and centralised training
@@ -109,6 +110,7 @@ from drlctl.runtime.messages.secure_aggregation import (
     SealedShares,
     Survivors,
 )
+from drlctl.runtime.messages.site import JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
 from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, Speed, TenantBacklog, Trends
 from drlctl.runtime.messages.training import (
     Contribution,
@@ -156,5 +158,6 @@ Message = (
     | ControllerReport
     | DistributionMessage
     | EdgeMessage
+    | SiteMessage
     | TrainingMessage
 )

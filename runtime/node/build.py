@@ -99,7 +99,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         host=platform.node(),
         processor=equipment.processor,
         slowdown=slowdowns[0],
-        has_emulated_link=(bool(config.above or config.discover) and up.emulated) or (bool(config.neighbours) and beside.emulated),
+        has_emulated_link=(bool(config.above or config.finds_edges) and up.emulated) or (bool(config.neighbours) and beside.emulated),
         has_fixed_times=tier.emulated or equipment.is_profiled,
         cores=tier.cores_on(equipment.host_cores),
         max_waiting=tier.max_waiting,
@@ -120,7 +120,7 @@ def _peers(config: NodeConfig, equipment: Equipment) -> Peers:
         return Connection(topology.telemetry_period_s, topology.silence_s, target, address.encode(), equipment.bytes_of)
 
     up = None
-    if config.above or config.discover:
-        has_choice = len(config.above) > 1 or config.discover
+    if config.above or config.finds_edges:
+        has_choice = len(config.above) > 1 or config.finds_edges
         up = connect("up", "" if has_choice else config.above[0])
     return Peers(up, [connect("neighbour", address) for address in config.neighbours])

@@ -48,6 +48,8 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Device only: addresses of edges that it uses, in this order, if `upstream` is gone."""
     discover: bool = False
     """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
+    edges_in_keyring: bool = False
+    """Device only: also use the edges whose addresses are in its keyring, where `drlctl join` writes them."""
     announce: bool = False
     """Edge only: announce it on the local network."""
     neighbours: tuple[str, ...] = ()
@@ -70,7 +72,7 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def __post_init__(self) -> None:
         check_listen(self.listen, self.insecure, self.keys)
-        if (self.other_edges or self.discover) and self.tier != "device":
+        if (self.other_edges or self.finds_edges) and self.tier != "device":
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
         if self.bundle and self.tier != "device":
             raise InvalidConfig(f"only a device takes --bundle; this node is the {self.tier}")
@@ -101,6 +103,11 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
         if self.keys:
             return Path(self.keys)
         return keys_dir() if split_address(self.controller)[1] else None
+
+    @property
+    def finds_edges(self) -> bool:
+        """Whether it learns of edges while it runs."""
+        return self.discover or self.edges_in_keyring
 
     @property
     def origin(self) -> str:

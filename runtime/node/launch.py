@@ -71,13 +71,14 @@ def _interrupt_deferred() -> Iterator[None]:
 class Process:
     """A child process that reports on standard output that it is ready, and that ends when its parent ends."""
 
-    def __init__(self, argv: list[str], name: str, timeout_s: float = START_S, log: Path | None = None) -> None:
-        """`log`: file for its standard error output; None: a temporary file."""
+    def __init__(self, argv: list[str], name: str, timeout_s: float = START_S, log: Path | None = None, *, shows_log: bool = False) -> None:
+        """`log`: file for its standard error output; None: a temporary file.  With `shows_log`, that output goes to this process's."""
         require_posix()
         self.name = name
         self._argv = argv
         self._timeout_s = timeout_s
         self._log = log
+        self._shows_log = shows_log
         self._start()
 
     def _start(self) -> None:
@@ -87,7 +88,12 @@ class Process:
         with contextlib.ExitStack() as undo:
             with _interrupt_deferred():  # or else nobody would stop a child that Ctrl-C meets half-started
                 self._popen = subprocess.Popen(
-                    self._argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, env=environment, process_group=0
+                    self._argv,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=None if self._shows_log else self._errors,
+                    env=environment,
+                    process_group=0,
                 )
                 undo.callback(self.stop)
             assert self._popen.stdin is not None
@@ -124,6 +130,8 @@ class Process:
 
     def errors(self) -> str:
         """The end of its standard error output."""
+        if self._shows_log:
+            return "its log is above"
         if self._errors.closed:
             return ""
         size = self._errors.seek(0, os.SEEK_END)

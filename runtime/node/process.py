@@ -69,7 +69,7 @@ SWITCH_INTERVAL_S = 5e-4
 
 def _trust(config: NodeConfig) -> Callable[[str], bool]:
     """Whether the node may use an edge that others name. A device has keys towards its edges even if it listens without them."""
-    has_keys = config.keys or (config.tier == "device" and (config.discover or any(split_address(one)[1] for one in config.above)))
+    has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
     return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
 
 
@@ -133,6 +133,7 @@ class NodeLoop:
         self._quick: deque[events.Run | events.RunBatch] = deque()
         """Jobs that the poll loop computes itself."""
         self._announced: tuple[str, ...] = ()
+        self._in_keyring: tuple[str, ...] = ()
         self._stop_at_s = math.inf
         self._num_stops = 0
         self._next_memory_s = 0.0
@@ -144,6 +145,7 @@ class NodeLoop:
             wake = self._waker.wake
             self.local = stack.enter_context(closing(LocalLink(wake)))
             self._browser = stack.enter_context(closing(Browser(_trust(config), wake))) if config.discover else None
+            self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
             above = self._known_edges if config.discover or config.other_edges else config.upstream
             provision = provide(
                 config,
@@ -232,7 +234,7 @@ class NodeLoop:
                 self._take_copied(self._copier.done.popleft())
             if self._browser is not None and self._browser.addresses is not self._announced:
                 self._announced = self._browser.addresses
-                self._handle(events.Announced(addresses=self._announced, at_s=time.perf_counter()))
+                self._tell_edges()
             while self._delays.released:
                 self._send(self._delays.released.popleft())
             if self._quick:
@@ -270,6 +272,9 @@ class NodeLoop:
         while done:
             self._handle(msgspec.structs.replace(done.popleft(), at_s=time.perf_counter()))
 
+    def _tell_edges(self) -> None:
+        self._handle(events.Announced(addresses=(*self._in_keyring, *self._announced), at_s=time.perf_counter()))
+
     def _take_local(self) -> None:
         submit, payload = self.local.inbox.popleft()
         at_s = time.perf_counter()
@@ -292,6 +297,9 @@ class NodeLoop:
             self._handle(events.Tick(at_s=at_s))
             return
         self._next_memory_s = at_s + 1.0
+        if self._keyring is not None and self._keyring.edges() != self._in_keyring:
+            self._in_keyring = self._keyring.edges()
+            self._tell_edges()
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
         speeds = self._meter.speeds(at_s, may_repeat=not (isinstance(self.machine, DeviceMachine) and self.machine.is_idle))

@@ -47,13 +47,13 @@ class NodeSockets:
     def add(self, source: Source, address: bytes) -> None:
         """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
         dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True)
-        for endpoint in _endpoints(dealer):
+        for endpoint in dealer.endpoints:
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
             self.poller.add(endpoint)
 
     def _remove(self, source: Source, address: bytes) -> None:
         dealer = self._dealers.pop((source, address))
-        for endpoint in _endpoints(dealer):
+        for endpoint in dealer.endpoints:
             del self._by_endpoint[endpoint]
             self.poller.remove(endpoint)
         dealer.close()
@@ -134,7 +134,3 @@ class NodeSockets:
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))
         return Rejected(reason=refusal, at_s=at_s)
-
-
-def _endpoints(dealer: Dealer) -> list[Endpoint]:
-    return [dealer] if dealer.monitor is None else [dealer, dealer.monitor]

@@ -65,6 +65,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "peer": (Work, Ack, Ping, Leaving, StartEpisode, StatusQuery, SetTau, Contribution, Gossip, *_COPYING, *_FROM_CLIENTS),
     "edge": (CacheQuery, *_COPYING),
     "operator": (TakeOver, Redirect, OfferQuery, StatusQuery),
+    "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}

@@ -14,17 +14,15 @@ import ipaddress
 import logging
 import re
 import secrets
-import socket
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-import psutil
-
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.keys.identity import KEY_PATTERN, OwnKey, is_signed, split_address
+from drlctl.runtime.transport.ip_version import own_hosts
 
 if TYPE_CHECKING:
     from zeroconf import ServiceStateChange, Zeroconf
@@ -77,14 +75,6 @@ def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], 
 def _signed(places: str) -> bytes:
     """With a prefix, because the same key signs bundles."""
     return f"{SERVICE} {places}".encode()
-
-
-def own_hosts() -> list[str]:
-    """The IPv4 addresses of this host's interfaces that are up."""
-    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    return sorted(
-        one.address for name, all_ in psutil.net_if_addrs().items() for one in all_ if name in up and one.family == socket.AF_INET
-    )
 
 
 class _Multicast(ABC):

@@ -1,10 +1,12 @@
-"""The choice between IPv4 and IPv6 for a connection."""
+"""This host's IP addresses, and the choice between IPv4 and IPv6 for a connection."""
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
 import socket
+
+import psutil
 
 _EXAMPLE_HOSTS = ("192.0.2.1", "2001:db8::1")
 """Addresses to which only a default route leads. Source: RFC 5737 and RFC 3849."""
@@ -26,11 +28,30 @@ def has_only_ipv6() -> bool:
     return not _has_route(_EXAMPLE_HOSTS[0], socket.AF_INET) and _has_route(_EXAMPLE_HOSTS[1], socket.AF_INET6)
 
 
+def own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
+    """The addresses of this host's interfaces that are up."""
+    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    return sorted(one.address for name, all_ in psutil.net_if_addrs().items() for one in all_ if name in up and one.family == family)
+
+
+def hosts_for_others() -> list[str]:
+    """The addresses under which other hosts may reach this one: first that of its default route, and IPv6 only if it has no IPv4."""
+    for example, family in zip(_EXAMPLE_HOSTS, (socket.AF_INET, socket.AF_INET6), strict=True):
+        addresses = map(ipaddress.ip_address, filter(None, [_source(example, family), *own_hosts(family)]))
+        if hosts := [str(address) for address in addresses if not address.is_loopback and not address.is_link_local]:
+            return list(dict.fromkeys(hosts))
+    return []
+
+
 def _has_route(host: str, family: socket.AddressFamily) -> bool:
-    """Whether the host has an address of this family to which packets can be sent. None is sent."""
+    return bool(_source(host, family))
+
+
+def _source(host: str, family: socket.AddressFamily) -> str:
+    """The own address from which packets to the host would be sent; empty if there is no route. None is sent."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, _ANY_PORT))
+            return str(probe.getsockname()[0])
     except (OSError, ValueError, TypeError):
-        return False
-    return True
+        return ""

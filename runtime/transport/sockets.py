@@ -24,7 +24,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import locked
-from drlctl.runtime.keys.identity import curve_key, split_address, with_key
+from drlctl.runtime.keys.identity import OwnKey, curve_key, split_address, with_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, has_key, keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
@@ -107,6 +107,18 @@ def host_of(address: str) -> str:
     return split_address(address)[0].partition("://")[2].rpartition(":")[0].strip("[]")
 
 
+def port_of(address: str) -> int:
+    """The PORT of `tcp://HOST:PORT`; 0 if the system chooses it, and for other addresses."""
+    port = address.rpartition(":")[2]
+    return int(port) if address.startswith("tcp://") and port.isdecimal() else 0
+
+
+def tcp_address(host: str, port: int, key: str = "") -> str:
+    """`tcp://KEY@HOST:PORT`, with the brackets that IPv6 needs."""
+    address = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+    return with_key(address, key) if key else address
+
+
 def is_wildcard(address: str) -> bool:
     """Whether an address means all interfaces of the host that listens, so that others cannot connect to it."""
     return host_of(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
@@ -133,8 +145,7 @@ def find_keys(keys: Path | None, insecure: bool, *addresses: str) -> Path | None
 
 def _check_port(address: str) -> None:
     """Raise InvalidConfig for a TCP port above 65535, which libzmq accepts."""
-    port = address.rpartition(":")[2]
-    if address.startswith("tcp://") and port.isdecimal() and int(port) > MAX_PORT:
+    if port_of(address) > MAX_PORT:
         raise InvalidConfig(f"a port is at most {MAX_PORT}, got {address}")
 
 
@@ -168,10 +179,11 @@ class Context:
             log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
         return Router(self._context, address, self.keyring, max_part_bytes)
 
-    def dealer(self, address: str, *, is_watched: bool = False) -> Dealer:
+    def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
         For `tcp://KEY@HOST:PORT` that must be the holder of the key. This process then uses its own key, by default that in `keys_dir()`.
+        `own` replaces that key, and then no keyring is needed.
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
         """
         key = split_address(address)[1]
@@ -180,7 +192,8 @@ class Context:
                 f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as the node there prints it when it starts,"
                 f" or connect without encryption with --insecure"
             )
-        return Dealer(self._context, address, (self.keyring or Keyring(keys_dir())) if key else None, is_watched)
+        keyring = (self.keyring or Keyring(keys_dir())) if key and own is None else None
+        return Dealer(self._context, address, keyring, is_watched, own)
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -203,6 +216,7 @@ class Router:
         self._gatekeeper = None
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
+        self._last_part: zmq.Frame | None = None
         with _reserved(address), contextlib.ExitStack() as undo:
             self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
@@ -240,12 +254,23 @@ class Router:
             if self._gatekeeper is None:
                 return peer, frames
             self.sender = self._gatekeeper.sender(sender)
+            self._last_part = sender
             if self.sender is not None:
                 return peer, frames
 
     def send(self, peer: bytes, frames: Sequence[Frame]) -> bool:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
         return _send(self._socket, [peer, *frames])
+
+    @property
+    def sender_host(self) -> str:
+        """The IP address from which the last message with a key came; empty for the loopback interface, and if it is unknown."""
+        try:
+            address = ipaddress.ip_address(str(self._last_part.get("Peer-Address")) if self._last_part is not None else "")
+        except (zmq.ZMQError, ValueError):
+            return ""
+        address = getattr(address, "ipv4_mapped", None) or address
+        return "" if address.is_loopback or address.is_link_local else str(address)
 
     def cut_off(self, peer: bytes) -> None:
         """Close the connection of a peer, which may connect again."""
@@ -270,18 +295,24 @@ class Dealer:
     """A socket that is connected to one peer."""
 
     def __init__(
-        self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None, is_watched: bool = False
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        address: str,
+        keyring: Keyring | None = None,
+        is_watched: bool = False,
+        own: OwnKey | None = None,
     ) -> None:
         place, key = split_address(address)
         self._keyring = keyring
-        self._key = curve_key(key) if keyring is not None else b""
+        own = keyring.own if keyring is not None else own
+        self._key = curve_key(key) if own is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         is_ipv6 = place.startswith("tcp://") and needs_ipv6(host_of(place))
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
-        if keyring is not None:
-            use_keys(self._socket, keyring.own, self._key)
+        if own is not None:
+            use_keys(self._socket, own, self._key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED) if is_watched else None
         """Closed with the socket."""
         try:
@@ -293,6 +324,11 @@ class Dealer:
         self._progress = ConnectionProgress()
         self._unacknowledged_s = 0.0
         """The limit that was set for the present connection."""
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        """The socket, and its monitor if it has one."""
+        return [self] if self.monitor is None else [self, self.monitor]
 
     @property
     def _is_revoked(self) -> bool:

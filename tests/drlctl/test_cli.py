@@ -27,8 +27,8 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "profile", "train", "adapt", "fit", "up", "node", "serve", "infer", "frigate", "status", "release", "rollback",
-    "move", "keys", "evaluate", "report", "study", "models",
+    "demo", "doctor", "profile", "train", "adapt", "fit", "up", "init", "join", "token", "remove", "release", "rollback", "status",
+    "infer", "frigate", "node", "serve", "keys", "move", "evaluate", "report", "study", "models",
 )  # fmt: skip
 
 

@@ -38,6 +38,8 @@ from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
     DeviceReport,
+    JoinQuery,
+    MembershipQuery,
     Message,
     NodeReport,
     Observation,
@@ -62,6 +64,8 @@ from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.http_status import PagesConfig
+from drlctl.serving.site.members import has_members
+from drlctl.serving.site.registry import Registry
 from drlctl.serving.systemd import notifying
 
 log = logging.getLogger(__name__)
@@ -144,6 +148,7 @@ class Daemon:
         signers = Keyring(config.keys).signers() if config.keys is not None else None
         others = [load_cost_model(path, signers) for path in config.cost_models]
         self._recorder = Recorder(config.learning) if config.learning is not None else None
+        self._registry = Registry(config.site) if config.site is not None and has_members(config.site) else None
         self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
         self._supervisor = Supervisor(self._source.first, self.metrics, others, config.max_drift, self._recorder)
         self._rollout = self._supervisor.rollout()
@@ -205,7 +210,7 @@ class Daemon:
             "last_reload": self._releases.last_reload,
             "decisions": self.metrics.decisions.totals(),
             "answers": self.metrics.answers.totals(),
-            "troubles": self._supervisor.troubles,
+            "troubles": self._troubles(),
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "software": SOFTWARE_VERSION,
             "upgrades": self._other_versions.sentences(time.monotonic()),
@@ -222,7 +227,7 @@ class Daemon:
             decisions_digest(self._supervisor.loaded.cost_model.decisions),
         )
         self.metrics.drift(self._supervisor.drift.values())
-        self.metrics.troubled.set(len(self._supervisor.troubles))
+        self.metrics.troubled.set(len(self._troubles()))
         return self.metrics.exposition()
 
     # ------------------------------------------------------------ the loop
@@ -246,12 +251,14 @@ class Daemon:
                 self._roll_out(router)
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
-                self._check()
+                self._check(router)
                 self._roll_out(router)
 
-    def _check(self) -> None:
+    def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
         self._supervisor.tick(self._ticked_at_s)
+        for change in self._registry.changes() if self._registry is not None else ():
+            self._send(router, *change)
         self._releases.check()
         self._releases.save()
 
@@ -284,7 +291,12 @@ class Daemon:
             self.metrics.malformed.inc()
             return  # without a request id there is no answer, and the device times out
         sender = Sender(peer, router.sender)
-        if isinstance(message, StatusQuery) and not payload.specs:  # every role may ask
+        holder = router.sender
+        if self._registry is not None and holder is not None and isinstance(message, JoinQuery | MembershipQuery):
+            self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
+        elif self._registry is not None and holder is not None and (refusal := self._registry.refusal(holder, message)):
+            self._refuse(router, peer, message, refusal)
+        elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
             self._send(router, peer, self._report(message.request_id))
         elif router.sender is not None and "peer" not in router.sender.roles:
             self._refuse(router, peer, message, f"{router.sender.name} needs the role peer here: see `drlctl keys allow`")
@@ -333,6 +345,12 @@ class Daemon:
         for device in self._supervisor.devices.values():
             self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
+    def _troubles(self) -> dict[str, str]:
+        """Name of a node -> what is wrong with it."""
+        heard = {report.name for report in self._supervisor.holdings.reports}
+        absent = [machine.name for machine in self._registry.machines if machine.name not in heard] if self._registry is not None else []
+        return dict.fromkeys(absent, "has joined, but does not report to the controller") | self._supervisor.troubles
+
     def _report(self, request_id: int) -> ControllerReport:
         software = [(device.name, device.report.software) for device in self._supervisor.devices.values()]
         beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}
@@ -344,7 +362,7 @@ class Daemon:
             stopping=self._stop_at_s is not None,
             decisions=self.metrics.decisions.totals(),
             answers=self.metrics.answers.totals(),
-            troubles=dict(list(self._supervisor.troubles.items())[:REPORTED_DEVICES]),
+            troubles=dict(list(self._troubles().items())[:REPORTED_DEVICES]),
             reload_error=(self._releases.last_reload or {}).get("error", ""),
             drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
             rollout=self._supervisor.view,

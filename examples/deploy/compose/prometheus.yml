@@ -2,9 +2,23 @@ global:
   scrape_interval: 5s
 rule_files: [alerts.yml]
 scrape_configs:
-  - job_name: drlctl
+  - job_name: controller
     scheme: https
-    tls_config: { ca_file: /shared/certificates.pem }
-    authorization: { credentials_file: /shared/http.token }
-    static_configs:
-      - targets: ["device:7100", "edge:7100", "cloud:7100", "controller:7100"]
+    tls_config: { ca_file: /passwords/controller/http.crt }
+    authorization: { credentials_file: /passwords/controller/http.token }
+    static_configs: [{ targets: ["edge:7103"], labels: { job: drlctl } }]
+  - job_name: edge
+    scheme: https
+    tls_config: { ca_file: /passwords/edge/http.crt }
+    authorization: { credentials_file: /passwords/edge/http.token }
+    static_configs: [{ targets: ["edge:7100"], labels: { job: drlctl } }]
+  - job_name: cloud
+    scheme: https
+    tls_config: { ca_file: /passwords/cloud/http.crt }
+    authorization: { credentials_file: /passwords/cloud/http.token }
+    static_configs: [{ targets: ["cloud:7100"], labels: { job: drlctl } }]
+  - job_name: device
+    scheme: https
+    tls_config: { ca_file: /passwords/device/http.crt }
+    authorization: { credentials_file: /passwords/device/http.token }
+    static_configs: [{ targets: ["device:7100"], labels: { job: drlctl } }]

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, MalformedMessage
+from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     MAX_FILE_BYTES,
     Ack,
@@ -34,6 +35,7 @@ from drlctl.runtime.messages import (
     Gossip,
     JobView,
     Join,
+    JoinQuery,
     KeyBook,
     KeyPair,
     KeyShares,
@@ -44,6 +46,8 @@ from drlctl.runtime.messages import (
     MaskKeys,
     Measure,
     Measured,
+    Membership,
+    MembershipQuery,
     Message,
     NetworkSpec,
     NodeReport,
@@ -56,6 +60,7 @@ from drlctl.runtime.messages import (
     Outcome,
     PeerState,
     Ping,
+    Place,
     Pong,
     Redirect,
     Redirected,
@@ -68,6 +73,7 @@ from drlctl.runtime.messages import (
     Round,
     RoundRecord,
     SealedShares,
+    ServerPlace,
     SetTau,
     Span,
     SplitStep,
@@ -138,6 +144,18 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(ended_of(1, Outcome(request_id=1, status="ok")),)), []),
     (Rollout(present=ReleaseRef(number=1, sha256="0a" * 32, num_bytes=9, max_drift=2.0), turn=TrialTurn(number=1, is_candidates=True)), []),
     (NodeReport(name="edge", tier="edge", release=ReleaseView(present=1, held=(1, 2))), []),
+    (JoinQuery(request_id=1, name="pi", key="0a" * 32, proof="0b" * 64), []),
+    (MembershipQuery(request_id=1, place=Place(hosts=("10.0.0.2",), port=7000), is_exact=True), []),
+    (
+        Membership(
+            name="pi",
+            tier="device",
+            settings=("topology.edge.cores=2",),
+            allowed=(Holder(name="box", key="0a" * 32, roles=("edge",)),),
+            above=(ServerPlace(key="0a" * 32, place=Place(port=7000)),),
+        ),
+        [],
+    ),
     (Ping(sequence=5), []),
     (Ping(sequence=5, beside=True), []),
     (Pong(sequence=5, nodes=(NodeTelemetry(tier="edge", backlog_s=0.1),), links=(LINK,)), []),

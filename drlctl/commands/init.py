@@ -1,0 +1,107 @@
+"""`drlctl init`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+
+from drlctl.commands.options import BundleOption, MachineNameOption, ProviderOption, ServiceOption, SiteOption
+from drlctl.commands.token import VALID_HOURS, print_join_line
+from drlctl.console.completion import complete_model
+from drlctl.console.output import ProgressLine, note, print_text
+
+if TYPE_CHECKING:
+    from drlctl.runtime.messages import Tier
+
+NEEDED: dict[str, tuple[Tier, ...]] = {"device": ("edge",), "edge": ("device", "cloud"), "cloud": ("edge", "device")}
+"""Tier of the first machine -> the tiers for which it prints tokens."""
+
+
+def command(
+    models: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[MODEL]...",
+            help="Models of the first release, as `drlctl models list` names them [default: none; a site that exists needs none].",
+            show_default=False,
+            autocompletion=complete_model,
+        ),
+    ] = None,
+    service: ServiceOption = False,
+    tier: Annotated[Literal["device", "edge", "cloud"], typer.Option(help="Tier of this machine. A single server is an edge.")] = "edge",
+    name: MachineNameOption = "",
+    bundle: BundleOption = None,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="HOST",
+            help="Name or address under which the others reach this machine; may be repeated [default: the addresses of its interfaces].",
+        ),
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Setting of all machines, like topology.edge.cores=2; may be repeated. They replace the earlier ones, and '' removes"
+            " those [default: none].",
+        ),
+    ] = None,
+    listen: Annotated[str, typer.Option(help="Address of the controller [default: tcp://0.0.0.0:7003].")] = "",
+    http: Annotated[str, typer.Option(help="HOST:PORT of the live page and /metrics, with HTTPS [default: 0.0.0.0:7103].")] = "",
+    node_listen: Annotated[str | None, typer.Option(help="Address of the node [default: as in `drlctl join`].")] = None,
+    node_http: Annotated[str | None, typer.Option(help="HOST:PORT of the node's pages [default: as in `drlctl join`].")] = None,
+    provider: ProviderOption = None,
+    site: SiteOption = None,
+) -> None:
+    """Start a site: the controller and a node on this machine.
+
+    It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
+    options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
+    """
+    from drlctl.runtime.host.logs import configure
+    from drlctl.runtime.host.platforms import require_posix
+    from drlctl.serving.site.folder import NODE_NAME, site_dir
+    from drlctl.serving.site.machine import NodeOptions, check_host, machine_name
+    from drlctl.serving.site.releases import publish
+    from drlctl.workflows.site import founding, services
+
+    require_posix()
+    configure()
+    folder = (site or site_dir()).absolute()
+    name = machine_name(name)
+    for host in address or ():
+        check_host(host)
+    if service:
+        services.check_systemd()
+    with ProgressLine() as progress:
+        first = founding.first_release(folder, models or (), bundle, progress)
+    founding.prepare_site(folder, listen, http, address or (), settings)
+    if first is not None:
+        publish(folder, *first)
+    options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
+    machine = founding.prepare_node(folder, name, tier, options)
+    if not service:
+        founding.run_first_machine(folder, lambda: _print_ready(folder, "until Ctrl-C"), has_node=machine is not None)
+        note("stopped")
+        return
+    services.install([services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])])
+    _print_ready(folder, "as drlctl-controller.service and drlctl-node.service")
+
+
+def _print_ready(folder: Path, how: str) -> None:
+    """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
+    from drlctl.serving.site.members import read_members
+    from drlctl.workflows.site.founding import new_token, page_address
+
+    members = read_members(folder)
+    print_text(f"The site runs, {how}. Its state is in {folder}")
+    print_text(f"Live page: {page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
+    for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 else ():
+        print_text()
+        print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
+        print_join_line(new_token(folder, tier, VALID_HOURS * 3600)[0])
+    print_text()
+    print_text("`drlctl token new` prints the line for a further machine, and `drlctl status` shows all.")

@@ -1,0 +1,87 @@
+"""`drlctl join`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from drlctl.commands.options import MachineNameOption, ProviderOption, ServiceOption
+from drlctl.console.output import note
+
+
+def command(
+    token: Annotated[
+        str,
+        typer.Argument(
+            envvar="DRLCTL_TOKEN",
+            help="As `drlctl init` or `drlctl token new` prints it [default: none; a machine that has joined needs none].",
+            show_default=False,
+        ),
+    ] = "",
+    service: ServiceOption = False,
+    name: MachineNameOption = "",
+    controller: Annotated[
+        str, typer.Option(metavar="HOST", help="Name or address of the controller's host, as seen from here [default: those in the token].")
+    ] = "",
+    address: Annotated[
+        str | None,
+        typer.Option(metavar="HOST", help="Server only: name or address under which the tier below reaches it [default: found out]."),
+    ] = None,
+    listen: Annotated[
+        str | None, typer.Option(help="Address of the node [default: tcp://0.0.0.0:7000; on a device tcp://127.0.0.1:7001].")
+    ] = None,
+    http: Annotated[
+        str | None,
+        typer.Option(
+            help="HOST:PORT of /metrics and the other pages, and on a device for requests; '' for none. Other hosts need HTTPS and the"
+            " token [default: on a device 127.0.0.1:8000, else none]."
+        ),
+    ] = None,
+    provider: ProviderOption = None,
+    folder: Annotated[
+        Path | None,
+        typer.Option(help="Folder for its keys, settings and models [default: $DRLCTL_MACHINE or ~/.local/share/drlctl/machine]."),
+    ] = None,
+    exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
+) -> None:
+    """Make this machine a part of a site, and run its node.
+
+    The machine makes a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
+    and its options, so later `drlctl join` alone starts it, also while the controller is away.  A device only connects outwards.
+    """
+    from msgspec.structs import replace
+
+    from drlctl.runtime.errors import InvalidInput
+    from drlctl.runtime.host.logs import configure
+    from drlctl.runtime.host.platforms import require_posix
+    from drlctl.serving.site.folder import machine_dir
+    from drlctl.serving.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
+    from drlctl.serving.site.tokens import decode_token
+    from drlctl.workflows.site import services
+    from drlctl.workflows.site.joined_node import http_address, node_config, pages_of, run_machine
+
+    require_posix()
+    configure()
+    folder = (folder or machine_dir()).absolute()
+    for host in filter(None, (controller, address)):
+        check_host(host)
+    if service:
+        services.check_systemd()
+    machine = join(folder, decode_token(token), machine_name(name), controller) if token else read_machine(folder)
+    if machine is None:
+        raise InvalidInput("this machine has not joined a site: give the token that `drlctl init` or `drlctl token new` prints")
+    given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None)
+    changed = replace(machine, options=machine.options.changed(given), controller_host=controller or machine.controller_host)
+    node_config(folder, changed)
+    pages = pages_of(folder, changed)
+    if changed != machine:
+        save_machine(folder, changed)
+    note(f"this machine is the {changed.membership.tier} {changed.membership.name} of the site at {changed.controller_host}")
+    if pages is not None and changed.membership.tier == "device":
+        note(f"it takes requests at http{'s' if pages.certificate else ''}://{http_address(changed)}/v2/models/NAME/infer")
+    if not service:
+        raise typer.Exit(run_machine(folder, changed, exit_with_parent=exit_with_parent))
+    services.install([services.node_unit(folder)])
+    note("it runs as drlctl-node.service, also after a boot")

@@ -1,0 +1,81 @@
+"""`drlctl token`: the tokens with which machines join a site."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Annotated, Literal
+
+import typer
+
+from drlctl.commands.options import JsonOption, SiteOption
+from drlctl.console.output import note, print_json, print_table
+
+VALID_HOURS = 24.0
+
+app = typer.Typer(help="Make, list and revoke the tokens with which machines join.", no_args_is_help=True)
+
+
+def print_join_line(token: str) -> None:
+    """Print the command for another machine.  It is never wrapped, so that it can be copied."""
+    sys.stdout.write(f"drlctl join {token}\n")
+    sys.stdout.flush()
+
+
+@app.command("new")
+def new_command(
+    tier: Annotated[Literal["device", "edge", "cloud"], typer.Argument(help="Tier of the machine that joins.")] = "device",
+    hours: Annotated[float, typer.Option(min=0.0, max=87600.0, help="Time after which the token expires.")] = VALID_HOURS,
+    uses: Annotated[int, typer.Option(min=1, help="Number of machines that may join with it.")] = 1,
+    site: SiteOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Print the line with which a machine joins.  Run it on the controller's host.
+
+    Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
+    """
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.members import time_text
+    from drlctl.workflows.site.founding import new_token
+
+    token, invitation = new_token(site or site_dir(), tier, hours * 3600, uses)
+    if as_json:
+        print_json({"token": token, "id": invitation.id, "tier": tier, "expires_at_s": invitation.expires_at_s})
+        return
+    print_join_line(token)
+    note(f"token {invitation.id} admits {uses} {tier}{'s' if uses > 1 else ''} until {time_text(invitation.expires_at_s)}")
+
+
+@app.command("list")
+def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
+    """Show the tokens, until a week after they have expired."""
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.members import read_members, time_text
+
+    header = ("id", "tier", "uses", "state")
+    rows = [
+        (one.id, one.tier, f"{len(one.used_by)}/{one.max_uses}", one.trouble(time.time()) or f"valid until {time_text(one.expires_at_s)}")
+        for one in read_members(site or site_dir()).invitations
+    ]
+    if as_json:
+        print_json([dict(zip(header, row, strict=True)) for row in rows])
+    else:
+        print_table(header, rows, prose="state")
+
+
+@app.command("revoke")
+def revoke_command(
+    token: Annotated[str, typer.Argument(help="The token, or its id in `drlctl token list`.")],
+    site: SiteOption = None,
+) -> None:
+    """Let no further machine join with a token.  Those that have joined stay, until `drlctl remove`."""
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.members import changing_members, token_id
+    from drlctl.serving.site.tokens import decode_token
+
+    with changing_members(site or site_dir()) as members:
+        invitation = members.revoke(token_id(decode_token(token).key.public) if "." in token else token)
+    note(
+        f"token {invitation.id} is revoked"
+        + (f"; these have joined with it: {', '.join(invitation.used_by)}" if invitation.used_by else "")
+    )

@@ -1,0 +1,195 @@
+"""A machine of a site: its folder, and how it joins.
+
+keys/           its own key, and the keys that the controller has told it
+machine.json    its controller, its options, and its last membership
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+import shutil
+import socket
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
+from drlctl.runtime.files import read_json, write_atomically, write_json
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.keys.keyring import Keyring, change_allowed, has_key, make_keys
+from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
+from drlctl.runtime.messages.site import Host, MachineName
+from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, tcp_address
+from drlctl.serving.site.members import HOW_TO_INVITE
+from drlctl.serving.site.tokens import Token, to_sign
+
+MACHINE_NAME = "machine.json"
+ANSWER_S = 20.0
+"""Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
+GLANCE_S = 4.0
+"""The same for a machine that has joined before, and can start without the controller."""
+
+
+class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `drlctl join` that hold until others are given.  None: the default of the tier."""
+
+    listen: str | None = None
+    http: str | None = None
+    address: str | None = None
+    providers: tuple[str, ...] | None = None
+
+    def changed(self, given: NodeOptions) -> NodeOptions:
+        """These options, with those that are given."""
+        return replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
+
+
+class Machine(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of MACHINE_NAME."""
+
+    controller_key: str
+    controller_host: str
+    controller_port: int
+    membership: Membership
+    options: NodeOptions = NodeOptions()
+
+    @property
+    def controller(self) -> str:
+        """The address of the controller."""
+        return tcp_address(self.controller_host, self.controller_port, self.controller_key)
+
+    def addresses(self, server: ServerPlace) -> tuple[str, ...]:
+        """The addresses of a server above, the most likely first."""
+        return tuple(tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
+
+
+def read_machine(folder: Path) -> Machine | None:
+    """None if the machine has not joined.  Raises InvalidConfig."""
+    path = folder / MACHINE_NAME
+    if not path.exists():
+        return None
+    return read_json(path, Machine, "a machine of a site", error=InvalidConfig, fix=f"remove {folder}, and join with a new token")
+
+
+def save_machine(folder: Path, machine: Machine) -> None:
+    """Write its keyring, which a running node follows, and then its file.  Raises OSError."""
+    above = {server.key: machine.addresses(server) for server in machine.membership.above}
+    change_allowed(folder / "keys", lambda _: [replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed])
+    if machine != read_machine(folder):
+        write_json(folder / MACHINE_NAME, machine)
+
+
+def machine_name(given: str = "") -> str:
+    """The given name, or else that of this host with the characters that a site allows.  Raises InvalidConfig."""
+    name = given or re.sub(r"[^0-9A-Za-z_-]", "", socket.gethostname().partition(".")[0]).lstrip("_-")[:63] or "machine"
+    try:
+        msgspec.convert(name, MachineName)
+    except ValueError as exc:
+        raise InvalidConfig(f"a machine's name has up to 63 letters, digits, dots and dashes; got {given!r}") from exc
+    return name
+
+
+def check_host(host: str) -> None:
+    """Raise InvalidConfig unless the text is the name or the IP address of a host."""
+    try:
+        msgspec.convert(host, Host)
+        if ":" in host:
+            ipaddress.IPv6Address(host)
+    except ValueError as exc:
+        raise InvalidConfig(f"expected the name or the IP address of a host, without a port; got {host!r}") from exc
+
+
+def own_key(folder: Path) -> OwnKey:
+    """The machine's key, which is made if it has none."""
+    if not has_key(folder / "keys"):
+        make_keys(folder / "keys")
+    return Keyring(folder / "keys").own
+
+
+def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
+    """Join the token's site with a new key, unless the machine is a member.  `host`: of the controller, in place of the token's.
+
+    Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
+    """
+    hosts = [host] if host else token.hosts
+    known = read_machine(folder)
+    if known is None:
+        return _join(folder, token, name, hosts, ANSWER_S)
+    if known.controller_key != token.controller.hex():
+        raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
+    try:
+        _ask(own_key(folder), known.controller_key, [host or known.controller_host], known.controller_port, MembershipQuery(request_id=0))
+    except NotAllowed:
+        return _join(folder, token, name, hosts, ANSWER_S)
+    except PeerLost:  # the controller is away, or was restored from a copy without this machine
+        with contextlib.suppress(NotAllowed, PeerLost):
+            return _join(folder, token, name, hosts, GLANCE_S)
+    return known
+
+
+def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: float) -> Machine:
+    """The new key is on the disk before the controller hears of it, so that an interrupted attempt can be repeated with the same token."""
+    attempt = folder / "joining"
+    own = own_key(attempt)
+    query = JoinQuery(request_id=0, name=name, key=own.public, proof=own.sign(to_sign(token.key.public)))
+    host, membership = _ask(token.key, token.controller.hex(), hosts, token.port, query, limit_s)
+    for file in ("http.token", "own.key"):
+        write_atomically(folder / "keys" / file, (attempt / "keys" / file).read_bytes())
+    machine = Machine(controller_key=token.controller.hex(), controller_host=host, controller_port=token.port, membership=membership)
+    save_machine(folder, machine)
+    shutil.rmtree(attempt)
+    return machine
+
+
+def _ask(
+    own: OwnKey, controller_key: str, hosts: Sequence[str], port: int, query: JoinQuery | MembershipQuery, limit_s: float = GLANCE_S
+) -> tuple[str, Membership]:
+    """The first of the hosts at which the controller answers, and its answer.  Raises NotAllowed and PeerLost."""
+    until_s = time.monotonic() + limit_s
+    reached = ""
+    with Context() as context, contextlib.ExitStack() as stack:
+        dealers = {
+            host: stack.enter_context(contextlib.closing(context.dealer(tcp_address(host, port, controller_key), is_watched=True, own=own)))
+            for host in hosts
+        }
+        poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
+        while (rest_s := until_s - time.monotonic()) > 0:
+            poller.wait(rest_s)
+            for host, dealer in dealers.items():
+                if (membership := exchange(dealer, query)) is not None:
+                    return host, membership
+                if dealer.monitor is not None and dealer.monitor.fd >= 0:
+                    reached = host
+    if reached:  # a controller tells a stranger nothing
+        raise PeerLost(
+            f"port {port} of {reached} is open, but no controller there knows this token. It expired long ago, or is of another site;"
+            f" {HOW_TO_INVITE}"
+        )
+    raise PeerLost(
+        f"the controller was not reached within {limit_s:g} s at port {port} of {', '.join(hosts)}: is `drlctl init` running there, and is"
+        " the port open? If it has another address from here, give --controller HOST"
+    )
+
+
+def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery) -> Membership | None:
+    """Send the question if the connection is new, and return the newest membership that has arrived.  It does not wait.
+
+    Raises NotAllowed with the controller's reason, and MalformedMessage.
+    """
+    while dealer.monitor is not None and dealer.monitor.wait(0.0):
+        if dealer.next_change() == "opened":
+            dealer.send(to_frames(query))
+    newest = None
+    while (frames := dealer.recv()) is not None:
+        answer = from_frames(frames)[0]
+        if isinstance(answer, Refused):
+            raise NotAllowed(answer.message)
+        if not isinstance(answer, Membership):
+            raise MalformedMessage(f"expected a Membership from the controller, got {type(answer).__name__}")
+        newest = answer
+    return newest

@@ -1,0 +1,1 @@
+"""The work behind `drlctl init`, `join` and `token`."""

@@ -1,0 +1,74 @@
+"""Messages with which a machine joins a site, and learns its settings and its peers.
+
+machine                                  controller
+  JoinQuery, with a token's key     ──►
+                                    ◄──  Membership, or Refused
+  MembershipQuery, with its own key ──►  on each new connection
+                                    ◄──  Membership; also sent when it changes
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from drlctl.runtime.keys.keyring import Holder
+from drlctl.runtime.messages.common import Name, Tier
+
+PublicKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+Host = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z:][0-9A-Za-z:._-]{0,252}\Z")]
+"""A name or an IP address."""
+MachineName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z][0-9A-Za-z._-]{0,62}\Z")]
+
+
+class Place(msgspec.Struct, frozen=True, kw_only=True):
+    """The hosts under which others may reach a server, the most likely first, and its port."""
+
+    hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
+    """Empty if it runs on the controller's host.  Each machine then uses the name by which it reaches the controller."""
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+
+class JoinQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks to admit a machine's own key.  The same question again gets the same answer."""
+
+    request_id: int
+    name: MachineName
+    """It gets a number if another machine has the same."""
+    key: PublicKey
+    proof: Annotated[str, msgspec.Meta(max_length=128)]
+    """The token's public key, signed with `key`.  So nobody can claim the key of another."""
+
+
+class MembershipQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks for the machine's membership, now and after each change."""
+
+    request_id: int
+    place: Place | None = None
+    """Of a server."""
+    is_exact: bool = False
+    """Whether its operator has named the host.  If not, the controller puts first the one from which the question came."""
+
+
+class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
+    """A server of the tier above."""
+
+    key: PublicKey
+    place: Place
+
+
+class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """All that a machine needs to run its node, except the release."""
+
+    request_id: int = 0
+    name: Name
+    tier: Tier
+    settings: tuple[str, ...] = ()
+    """As `--set` takes them."""
+    allowed: tuple[Holder, ...] = ()
+    """The content of its keyring."""
+    above: tuple[ServerPlace, ...] = ()
+
+
+SiteMessage = JoinQuery | MembershipQuery | Membership

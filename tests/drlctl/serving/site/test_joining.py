@@ -1,0 +1,262 @@
+"""Tokens, the rules of membership, and the controller's registry, without sockets."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.keyring import Holder, Keyring, allow, read_allowed, revoke
+from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, NodeReport, Place, Refused, ReleaseView, StatusQuery, Tier
+from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
+from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
+from drlctl.serving.site.registry import Registry
+from drlctl.serving.site.tokens import Token, decode_token, encode_token, to_sign
+from drlctl.workflows.site.founding import new_token, prepare_node, prepare_site
+from drlctl.workflows.site.joined_node import node_config, pages_of
+
+TOKEN = Token("device", bytes(range(32)), ("10.0.0.1", "fd00::1"), 7003, bytes(32))
+
+
+class Site:
+    """A site's folder with a registry, and the keys of the machines that have joined."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        prepare_site(folder, hosts=["hub"])
+        self.registry = Registry(folder)
+        self.keys: dict[str, OwnKey] = {}
+
+    def token(self, tier: Tier = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
+        return decode_token(new_token(self.folder, tier, valid_s, uses)[0])
+
+    def join(self, token: Token, name: str, key: OwnKey | None = None, claimed: str = "") -> Membership | Refused:
+        key = key or OwnKey(new_seed())
+        query = JoinQuery(request_id=7, name=name, key=claimed or key.public, proof=key.sign(to_sign(token.key.public)))
+        answer = self.registry.answer(Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", "")
+        if isinstance(answer, Membership):
+            self.keys[answer.name] = key
+        return answer
+
+    def start(self, name: str, tier: Tier, source: str = "", place: Place | None = None, is_exact: bool = False) -> Membership:
+        """Join if needed, and ask as a running node does."""
+        if name not in self.keys:
+            self.join(self.token(tier), name)
+        query = MembershipQuery(request_id=1, place=place, is_exact=is_exact)
+        answer = self.registry.answer(Holder(name=name, key=self.keys[name].public, roles=("peer",)), query, name.encode(), source)
+        assert isinstance(answer, Membership)
+        return answer
+
+    def roles(self) -> dict[str, tuple[str, ...]]:
+        return {holder.name: holder.roles for holder in read_allowed(self.folder / "keys")}
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Site:
+    return Site(tmp_path / "site")
+
+
+def reason(answer: Membership | Refused) -> str:
+    assert isinstance(answer, Refused), answer
+    return answer.message
+
+
+def peers(membership: Membership | Refused) -> dict[str, tuple[str, ...]]:
+    assert isinstance(membership, Membership), membership
+    return {holder.name: holder.roles for holder in membership.allowed if holder.name != "controller"}
+
+
+def test_a_token_survives_line_breaks() -> None:
+    text = encode_token(TOKEN)
+    assert text.startswith("device.")
+    assert decode_token(f" {text[:50]}\n  {text[50:]}\n") == TOKEN
+
+
+@given(st.integers(7, len(encode_token(TOKEN)) - 2), st.sampled_from(["", "A", "AA", "é", "."]))
+def test_a_damaged_token_is_refused(index: int, other: str) -> None:
+    text = encode_token(TOKEN)
+    if other != text[index]:
+        with pytest.raises(InvalidInput, match="not a whole token"):
+            decode_token(text[:index] + other + text[index + 1 :])
+
+
+def test_the_site_keeps_no_secret_of_a_token(site: Site) -> None:
+    seed = site.token().seed
+    assert not any(seed.hex().encode() in path.read_bytes() for path in site.folder.rglob("*") if path.is_file())
+
+
+def test_a_token_admits_one_machine_which_may_ask_again(site: Site) -> None:
+    token = site.token()
+    first = site.join(token, "pi")
+    assert isinstance(first, Membership)
+    assert (first.request_id, first.name, first.tier, site.roles()["pi"]) == (7, "pi", "device", ("peer",))
+    assert site.join(token, "pi", site.keys["pi"]) == first
+    assert "was used by pi" in reason(site.join(token, "other"))
+
+
+def test_the_record_decides_the_tier_and_names_stay_different(site: Site) -> None:
+    token = replace(site.token(uses=3), tier="edge")
+    for name in ("pi", "pi", "controller"):
+        site.join(token, name)
+    assert [(one.name, one.tier) for one in site.registry.machines] == [("pi", "device"), ("pi-2", "device"), ("controller-2", "device")]
+
+
+def test_each_token_that_does_not_work_has_its_reason(site: Site) -> None:
+    revoked = site.token()
+    with changing_members(site.folder) as members:
+        members.revoke(members.invitations[0].id)
+    assert "was revoked" in reason(site.join(revoked, "pi"))
+    assert "expired at" in reason(site.join(site.token(valid_s=0), "pi"))
+    assert "does not know this token" in reason(site.join(TOKEN, "pi"))
+    assert site.registry.machines == []
+
+
+def test_a_token_that_expired_long_ago_leaves_the_keyring(site: Site) -> None:
+    site.token(valid_s=-REMEMBERED_S - 1)
+    newer = site.token()
+    assert [holder.key for holder in read_allowed(site.folder / "keys")] == [newer.key.public]
+
+
+def test_a_machine_cannot_bring_a_key_that_is_not_new_and_its_own(site: Site) -> None:
+    trainer = OwnKey(new_seed())
+    allow(site.folder / "keys", "ada", trainer.public, ("trainer",))
+    token = site.token(uses=9)
+    assert "not proved" in reason(site.join(token, "pi", claimed=trainer.public))
+    assert "not a key" in reason(site.join(token, "pi", claimed="00" * 32))
+    for known in (trainer, token.key, Keyring(site.folder / "keys").own):
+        assert "knows this key already" in reason(site.join(token, "pi", known))
+    assert site.roles()["ada"] == ("trainer",)
+
+
+def test_a_token_learns_nothing_of_the_site(site: Site) -> None:
+    holder = Holder(name="token", key=site.token().key.public, roles=("invited",))
+    assert "not a machine" in reason(site.registry.answer(holder, MembershipQuery(request_id=0), b"", ""))
+
+
+def test_each_machine_gets_only_its_peers_and_the_keys_allowed_by_hand(site: Site) -> None:
+    tiers: dict[str, Tier] = {"d1": "device", "d2": "device", "e1": "edge", "e2": "edge", "c": "cloud"}
+    for name, tier in tiers.items():
+        site.start(name, tier)
+    allow(site.folder / "keys", "ada", OwnKey(new_seed()).public, ("client",))
+    told = {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
+    assert told["d1"] == {"ada": ("client",), "e1": ("edge",), "e2": ("edge",)}
+    assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",), "e2": ("edge",)}
+    assert told["c"] == {"ada": ("client",), "e1": ("peer",), "e2": ("peer",)}
+    assert site.registry.changes() == []
+
+
+@pytest.mark.parametrize(
+    ("source", "is_exact", "hosts"),
+    [
+        ("", False, ["hub"]),
+        ("8.8.8.8", False, ["8.8.8.8", "10.0.0.5"]),
+        ("fd00::5", False, ["[fd00::5]", "10.0.0.5"]),
+        ("8.8.8.8", True, ["10.0.0.5"]),
+    ],
+)
+def test_a_device_learns_where_an_edge_is(site: Site, tmp_path: Path, source: str, is_exact: bool, hosts: list[str]) -> None:
+    site.start("pi", "device")
+    site.start("box", "edge", source, Place(hosts=("10.0.0.5",), port=7000), is_exact)
+    membership = dict(site.registry.changes())[b"pi"]
+    assert isinstance(membership, Membership)
+    own_key(tmp_path)
+    save_machine(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
+    assert Keyring(tmp_path / "keys").edges() == tuple(f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts)
+    site.registry = Registry(site.folder)
+    assert site.start("pi", "device").above == membership.above, "the controller knows it after a restart"
+
+
+def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) -> None:
+    token = site.token(uses=5)
+    site.join(token, "pi")
+    site.start("pi", "device")
+    assert "pi" in peers(site.start("box", "edge"))
+    with changing_members(site.folder) as members:
+        members.remove("pi")
+    assert "pi" not in site.roles()
+    changes = dict(site.registry.changes())
+    assert peers(changes[b"box"]) == {}
+    assert "was removed" in reason(changes[b"pi"])
+    assert "was revoked" in reason(site.join(token, "pi"))
+    assert "knows this key already" in reason(site.join(site.token(), "pi", site.keys["pi"]))
+
+
+def test_a_damaged_file_changes_nothing(site: Site) -> None:
+    before = site.start("box", "edge")
+    token = site.token()
+    (site.folder / "members.json").write_text("{")
+    assert site.registry.changes() == []
+    assert site.start("box", "edge") == before
+    assert "restore it from a backup" in reason(site.join(token, "pi"))
+
+
+@pytest.mark.slow
+def test_the_first_node_is_a_member_with_the_settings_of_the_site(site: Site) -> None:
+    prepare_site(site.folder, settings=["topology.edge.cores=3", "workload.max_similarity=0.5"])
+    prepare_node(site.folder, "box", "edge", NodeOptions(listen="tcp://0.0.0.0:7100"))
+    prepare_site(site.folder)
+    machine = prepare_node(site.folder, "other", "device", NodeOptions())
+    assert machine is not None
+    config = node_config(site.folder / "node", machine)
+    assert (config.name, config.tier, config.listen) == ("box", "edge", "tcp://0.0.0.0:7100")
+    assert (config.topology.edge.cores, config.max_similarity) == (3, 0.5)
+    assert read_members(site.folder).hosts == ("hub",)
+    with changing_members(site.folder) as members:
+        members.remove("box")
+    assert prepare_node(site.folder, "box", "edge", NodeOptions()) is None
+
+
+@pytest.mark.parametrize(
+    "setting", ["model=evil:factory", "topology.uplink.rate.path=/etc/passwd", "topology.edge.colour=1", "fit.data.private=false"]
+)
+def test_a_controller_cannot_make_a_machine_name_files_or_networks(tmp_path: Path, setting: str) -> None:
+    membership = Membership(name="pi", tier="device", settings=(setting,))
+    with pytest.raises(InvalidConfig):
+        node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
+
+
+def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) -> None:
+    own_key(tmp_path)
+    machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="pi", tier="device"))
+    local = pages_of(tmp_path, machine)
+    pages = pages_of(tmp_path, replace(machine, options=NodeOptions(http="0.0.0.0:8000")))
+    assert local is not None
+    assert (local.address, local.keys) == ("127.0.0.1:8000", None)
+    assert pages is not None
+    assert pages.keys == tmp_path / "keys"
+    assert pages.certificate is not None
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(pages.certificate)
+    assert b"PRIVATE" not in (tmp_path / "keys" / "http.crt").read_bytes()
+
+
+def test_names_and_hosts_are_checked() -> None:
+    assert machine_name()
+    check_host("fd00::1")
+    for wrong in ("hub:7003", "tcp://hub", "a b", "-x"):
+        with pytest.raises(InvalidConfig, match="without a port"):
+            check_host(wrong)
+    with pytest.raises(InvalidConfig, match="letters, digits"):
+        machine_name("my pi")
+
+
+def test_a_key_that_is_revoked_by_hand_stays_out(site: Site) -> None:
+    site.start("pi", "device")
+    site.start("box", "edge")
+    revoke(site.folder / "keys", "pi")
+    assert peers(dict(site.registry.changes())[b"box"]) == {}
+    assert "pi" not in site.roles()
+
+
+def test_a_key_speaks_only_for_its_tier_and_a_token_not_at_all(site: Site) -> None:
+    site.start("pi", "device")
+    device = Holder(name="pi", key=site.keys["pi"].public, roles=("peer",))
+    report = NodeReport(name="pi", tier="device", release=ReleaseView())
+    assert site.registry.refusal(device, report) == ""
+    assert site.registry.refusal(device, replace(report, tier="edge")) == "pi has joined as device, not as edge"
+    assert site.registry.refusal(replace(device, roles=("invited",)), StatusQuery(request_id=0)) == "this key may only ask to join"

@@ -1,0 +1,94 @@
+"""A site of real processes on this host, made with the commands of docs/deploy.md."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from drlctl.runtime.errors import DrlctlError
+from drlctl.system.client import Client
+from tests.drlctl.processes import ENVIRONMENT, run_cli, until
+
+SEVEN = Path(__file__).parents[4] / "examples" / "seven.png"
+LIMIT_S = 60.0
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"tcp://127.0.0.1:{listener.getsockname()[1]}"
+
+
+def environment(home: Path) -> dict[str, str]:
+    return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine"), "DRLCTL_RUNTIME": str(home)}
+
+
+@contextlib.contextmanager
+def running(home: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """A command on the machine with this home folder.  Its log is `home/log`."""
+    home.mkdir(exist_ok=True)
+    command = [sys.executable, "-m", "drlctl", *arguments]
+    with (
+        (home / "log").open("a") as log,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=ENVIRONMENT | environment(home)) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def computes(client: Client, decision: str) -> bool:
+    """Whether the device answers with this decision."""
+    try:
+        return client.infer(SEVEN, decision=decision, deadline_s=10.0).answer == "7"
+    except DrlctlError:
+        return False
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Path) -> None:
+    edge, cloud, device = (tmp_path / name for name in ("edge", "cloud", "device"))
+    address = free_address()
+    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+    with contextlib.ExitStack() as stack:
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--name", "box", *own))
+        assert init.stdout is not None
+        lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        for_device, for_cloud = next(lines), next(lines)
+        joining = ("join", for_device, "--name", "pi", "--listen", address, "--http", "")
+        first_start = stack.enter_context(running(device, *joining))
+        client = stack.enter_context(Client(address))
+        until(lambda: computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        stack.enter_context(running(cloud, "join", for_cloud, "--name", "big", "--listen", free_address()))
+        until(lambda: computes(client, "fp32 x2 d2-e5"), LIMIT_S)
+        status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
+        assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["pi", "box", "big"]
+        assert "answer      7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
+
+        thief = run_cli("join", for_device, env=environment(tmp_path / "thief"))
+        assert (thief.returncode, "was used by pi" in thief.stderr) == (65, True), thief.stderr
+
+        assert run_cli("remove", "pi", env=environment(edge)).returncode == 0
+        until(lambda: "was removed" in (device / "log").read_text(), LIMIT_S)
+        until(lambda: not computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        first_start.kill()
+        first_start.wait()
+        token = json.loads(run_cli("token", "new", "--json", env=environment(edge)).stdout)["token"]
+        second_start = stack.enter_context(running(device, "join", token, *joining[2:]))
+        until(lambda: computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        for process in (init, second_start):
+            process.kill()
+            process.wait()
+        stack.enter_context(running(device, "join"))
+        until(lambda: computes(client, "fp32 x2 d7-e7"), LIMIT_S)
