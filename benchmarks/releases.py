@@ -1,10 +1,10 @@
 """Benchmark of releases under load: rollouts and rollbacks with kill -9, a full disk, a damaged file, and a slow release.  Needs root.
 
 A controller, a cloud, an edge and two devices run on this host, each with its own key and its own files.  The edge's are on a small
-tmpfs.  The first device is emulated to be five times slower, so that it offloads.  A client sends it 20 requests a second with the
-deadline of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a
-client too, because it votes in trials.  Every process but the first device is killed at random moments, and started again. Each version
-has other weights and other classes.
+tmpfs.  The first device is emulated to be 20 times slower, so that it offloads.  A client sends it 20 requests a second with the deadline
+of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a client
+too, because it votes in trials.  Every process but the first device is killed at random moments, and started again. Each version has
+other weights and other classes.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
 NODES = {"cloud": "", "edge": "cloud", "device": "edge", "other": "edge"}
 """Node -> the one above it."""
 KILLED = ("controller", "cloud", "edge", "other")
+SPLIT = "fp32 x0 d1-e2"
+"""The decision for a quarter of the second device's requests.  They show a mix of versions, but fail while a tier is away."""
 EXACT, LOSSY = 1e-4, 0.15
 """Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise.  Two versions differ by about 1."""
 
@@ -125,7 +127,7 @@ class Site:
             tier = "device" if name == "other" else name
             arguments = f"node --tier {tier} --name {name} --released --controller {self.addresses['controller']}"
             arguments += f" --keys {self.folder / name / 'keys'}" + (f" --upstream {self.addresses[NODES[name]]}" if NODES[name] else "")
-            arguments += " --scenario local --emulate --set topology.device.slowdown=5" if name == "device" else ""
+            arguments += " --scenario local --emulate --set topology.device.slowdown=20" if name == "device" else ""
         with (self.folder / f"{name}.log").open("ab") as log:
             command = command_of(f"{arguments} --listen tcp://127.0.0.1:{self._ports[name]}")
             self.processes[name] = subprocess.Popen(command, env=environment(self.folder / name), stdout=log, stderr=log)
@@ -176,6 +178,7 @@ class Load(threading.Thread):
         self._site, self._device, self._inputs = site, device, inputs
         self._versions = {version.name: version for version in versions}
         self._stopping = threading.Event()
+        self._chooses = device == "other"
         self.phase = ""
         self.counts: dict[str, Counter[str]] = {}
         self.largest_error = self.slowest_s = 0.0
@@ -199,7 +202,7 @@ class Load(threading.Thread):
     async def _ask(self, client: AsyncClient, index: int, counts: Counter[str]) -> None:
         counts["sent"] += 1
         try:
-            answer = await client.infer(self._inputs[index : index + 1])
+            answer = await client.infer(self._inputs[index : index + 1], decision=SPLIT if self._chooses and index % 4 == 0 else "")
         except DrlctlError as exc:
             counts[f"failed, {type(exc).__name__}"] += 1
             self.failures.append(f"{time.strftime('%H:%M:%S')} {exc}")
