@@ -239,8 +239,16 @@ def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: r
 
 
 def roll_onto_full_disk(site: Site, new: Version) -> None:
+    """The edge has only the files of its release, because it would remove others to make room."""
+    folder = ReleaseFolder(site.site)
+    stored = folder.read(folder.present())
+    (model,) = stored.release.models
+    needed = {file.sha256 for file in stored_files(folder.manifest(model))}
+    for path in (site.disk / "fetched").iterdir():
+        if path.name not in needed and path.stat().st_size > 8192:
+            path.unlink()
     filler = site.disk / "filler"
-    filler.write_bytes(bytes(shutil.disk_usage(site.disk).free - 100_000))
+    filler.write_bytes(bytes(shutil.disk_usage(site.disk).free - 20_000))
     ordering = threading.Thread(target=site.order, args=(f"release {new.folder} --no-trial",))
     ordering.start()
     status = site.until(lambda status: any("No space left" in problem for problem in status.problems))

@@ -53,7 +53,8 @@ def command(
     """
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.controller.daemon import Daemon, DaemonConfig
+    from drlctl.serving.controller.config import DaemonConfig
+    from drlctl.serving.controller.daemon import Daemon
 
     configure(verbose=verbose)
     config = DaemonConfig(

@@ -168,6 +168,15 @@ class ArtifactStore:
         with self._lock:
             self._held.pop(holder, None)
 
+    def evict_all(self) -> bool:
+        """Evict every file that is not held, to make room on a full disk. Returns whether there was one."""
+        with self._lock:
+            held = frozenset[str]().union(*self._held.values())
+            victims = [path for _, _, path in self._kept() if path.name not in held]
+            for path in victims:
+                _remove(path)
+        return bool(victims)
+
     # ------------------------------------------------------------ details
 
     def _make_room(self, sha256: str, num_bytes: int) -> None:

@@ -16,30 +16,25 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 import psutil
 
-from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.host.limits import describe_processor, usable_cores
+from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.signals import stopping_on_signals
-from drlctl.runtime.inference.batch_cost import fixed_fractions
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
-from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import Outcome, StatusReport
-from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
-from drlctl.runtime.node.build import Equipment, build_machine
+from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.provision import Provision, provide
-from drlctl.runtime.node.releases import HeldRelease
+from drlctl.runtime.node.equipment import edge_trust, equipment_of
+from drlctl.runtime.node.provision import provide
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
@@ -49,8 +44,7 @@ from drlctl.runtime.node.workers.service_copier import ServiceCopier
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
-from drlctl.runtime.protocol.identity import HostedModel, HostedModels
-from drlctl.runtime.protocol.permissions import Permissions, trusts_edge
+from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import printable_block
 from drlctl.runtime.training.worker import TrainingWorker
@@ -65,51 +59,6 @@ STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
 SWITCH_INTERVAL_S = 5e-4
 """Longest time for which a Python thread keeps the interpreter while others wait. It is shorter than a stage takes."""
-
-
-def _trust(config: NodeConfig) -> Callable[[str], bool]:
-    """Whether the node may use an edge that others name. A device has keys towards its edges even if it listens without them."""
-    has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
-    return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
-
-
-def _equipment(
-    config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None, first: events.ReleaseLoaded | None
-) -> Equipment:
-    """`first`: the release with which the node starts."""
-    batching = config.topology.tier(config.tier).batching
-    if not provision.in_memory and batching.max_batch > 1 and batching.fixed_fraction is None:
-        raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
-    copied = first.models if first is not None else ()
-    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version, one.file) for one in copied] or provision.models)
-    own = policies.own(provision.models) if policies is not None else None
-    return Equipment(
-        models=models,
-        manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
-        model_memory=provision.model_memory,
-        fixed_fractions={one.key: one.fixed_fractions for one in copied}
-        or {name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
-        difficulty=_difficulty(config),
-        release=HeldRelease(first.ref, models.in_use, first.policy) if first is not None else HeldRelease(None, models.in_use, own),
-        fallback=fallback,
-        trusts=_trust(config),
-        processor=describe_processor(),
-        host_cores=usable_cores(),
-    )
-
-
-def _difficulty(config: NodeConfig) -> dict[str, DifficultyPredictor]:
-    """Model -> its difficulty predictor. The first model must have one, others may.
-
-    Raises InvalidPredictor if it is missing or of other weights than the model; InvalidConfig for a device without model folders.
-    """
-    if not config.topology.tier(config.tier).difficulty:
-        return {}
-    if not config.model_dirs:
-        raise InvalidConfig("difficulty prediction needs the first model's folder in model_dirs: fetched models have no predictor")
-    first, *others = map(Path, config.model_dirs)
-    folders = [first, *(folder for folder in others if (folder / DIFFICULTY_NAME).exists())]
-    return {predictor.card.model: predictor for predictor in map(read_difficulty, folders) if predictor.targets}
 
 
 class NodeLoop:
@@ -144,7 +93,7 @@ class NodeLoop:
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
             self.local = stack.enter_context(closing(LocalLink(wake)))
-            self._browser = stack.enter_context(closing(Browser(_trust(config), wake))) if config.discover else None
+            self._browser = stack.enter_context(closing(Browser(edge_trust(config), wake))) if config.discover else None
             self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
             above = self._known_edges if config.discover or config.other_edges else config.upstream
             provision = provide(
@@ -160,7 +109,7 @@ class NodeLoop:
             )
             self._engines = provision.engines
             self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake)))
-            equipment = _equipment(config, provision, fallback, policies, self._releases.first())
+            equipment = equipment_of(config, provision, fallback, policies, self._releases.first())
             self.machine = build_machine(config, equipment)
             self._permissions = Permissions(config.tier, {file.sha256 for file in equipment.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
@@ -181,7 +130,7 @@ class NodeLoop:
             self._stack = stack.pop_all()
 
     def _known_edges(self) -> list[str]:
-        return [*self._config.above, *filter(_trust(self._config), self._browser.addresses if self._browser is not None else ())]
+        return [*self._config.above, *filter(edge_trust(self._config), self._browser.addresses if self._browser is not None else ())]
 
     def _connect(self) -> None:
         self._sockets.poller.add(self._waker)

@@ -52,7 +52,8 @@ from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal
-from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, check_listen, is_wildcard
+from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
+from drlctl.serving.controller.config import DaemonConfig
 from drlctl.serving.controller.file_server import FileServer
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
@@ -61,9 +62,7 @@ from drlctl.serving.controller.release_keeper import ReleaseKeeper
 from drlctl.serving.controller.release_source import ReleaseSource
 from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.supervisor import Sender, Supervisor
-from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import load_cost_model
-from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.site.members import has_members
 from drlctl.serving.site.registry import Registry
 from drlctl.serving.systemd import notifying
@@ -86,48 +85,6 @@ MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
 REPORTED_DEVICES = 8
 """Most drifting or troubled devices that `drlctl status` is told about.  /status has all."""
-
-
-class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Configuration of a daemon."""
-
-    bundle: Path | None = None
-    site: Path | None = None
-    """The folder of a site, whose releases it serves in place of a bundle.  `keys` are then those of the site."""
-    listen: str = "tcp://127.0.0.1:*"
-    http: str = "127.0.0.1:0"
-    """HOST:PORT of the status pages; empty for none."""
-    keys: Path | None = None
-    """Folder of a keyring.  The daemon then answers only nodes whose keys are allowed there, as peers, and /status needs the token."""
-    older: bool = False
-    """Whether the first bundle may be older than one that was in use before.  Matters only with keys."""
-    certificate: Path | None = None
-    """PEM file with a certificate and its private key, for HTTPS."""
-    insecure: bool = False
-    """Whether `listen` and `http` may be addresses that other hosts can reach without keys."""
-    cost_models: tuple[Path, ...] = ()
-    """JSON files: cost models of other models than the bundle's, for which the queue price decides."""
-    max_drift: float = MAX_DRIFT
-    """Factor between measured and expected times from which the corrected queue price decides (drlctl/serving/drift.py)."""
-    learning: Path | None = None
-    """Folder that is shared with a learner (drlctl/serving/controller/recorder.py); None: nothing is recorded or learned."""
-    grace_s: float = 10.0
-    """Longest time from SIGTERM to the exit.  Source: a third of Kubernetes' termination grace period."""
-    exit_with_parent: bool = False
-    """Stop when stdin is closed, so that the daemon does not outlive its launcher."""
-
-    def __post_init__(self) -> None:
-        if (self.bundle is None) == (self.site is None):
-            raise InvalidConfig("a controller serves a bundle or a site: give either BUNDLE or --site")
-        check_listen(self.listen, self.insecure, str(self.keys or ""))
-        if not self.max_drift > 1:
-            raise InvalidConfig(f"--max-drift must be a factor above 1, or inf for no limit, got {self.max_drift:g}")
-        if self.http:
-            self.pages()
-
-    def pages(self) -> PagesConfig:
-        """Address and protection of the status pages.  Raises InvalidConfig."""
-        return PagesConfig(address=self.http, keys=self.keys, certificate=self.certificate, insecure=self.insecure)
 
 
 class Daemon:

@@ -90,7 +90,9 @@ class Metrics:
         self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `--max-drift`", registry=self.registry)
         troubled = "Devices that refuse the bundle, or need decisions of the controller and get them too late"
         self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
-        tested = "Policies of the learner: kept or rolled back after their trial, rejected in the shadow, or refused untested"
+        tested = (
+            "Releases of the operator and the learner: kept or rolled back after their trial, rejected in the shadow, or refused untested"
+        )
         candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
         self.drift(())

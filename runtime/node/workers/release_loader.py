@@ -132,9 +132,14 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
     # ------------------------------------------------------------ loading
 
     def _attempt(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
-        """Load a release; without a session, only from the disk."""
+        """Load a release; without a session, only from the disk. On a full disk, the files of earlier releases make room."""
         try:
-            return self._load(ref, session)
+            try:
+                return self._load(ref, session)
+            except NotStored:
+                if not self._store.evict_all():
+                    raise
+                return self._load(ref, session)
         except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
             return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
 

@@ -20,7 +20,7 @@ from drlctl.commands.options import pages_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.serving import http_server
-from drlctl.serving.controller.daemon import DaemonConfig
+from drlctl.serving.controller.config import DaemonConfig
 from drlctl.serving.http_status import HttpStatus, PagesConfig
 
 TOKEN = "a-token"

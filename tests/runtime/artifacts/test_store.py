@@ -189,3 +189,12 @@ def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(digits_mod
         ArtifactStore(tmp_path / "store", 100, [model])
     with pytest.raises(UnknownModel, match="not in that folder"):
         Engine(model).preload(variant="fp32")
+
+
+def test_only_files_that_are_not_held_make_room_on_a_full_disk(tmp_path: Path) -> None:
+    store = ArtifactStore(tmp_path, 100)
+    hashes = [hashlib.sha256(data).hexdigest() for data in (b"old", b"in use")]
+    for sha256, data in zip(hashes, (b"old", b"in use"), strict=True):
+        store.keep(sha256, data)
+    store.hold("release", hashes[1:])
+    assert [store.evict_all(), store.evict_all(), *map(store.has, hashes)] == [True, False, False, True]

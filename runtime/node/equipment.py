@@ -1,0 +1,68 @@
+"""What a live node gives its state machine at the start: models, release, policy, and whom it trusts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.limits import describe_processor, usable_cores
+from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.inference.difficulty import DifficultyPredictor
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.keys.keyring import Keyring, keys_dir
+from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
+from drlctl.runtime.node.build import Equipment
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.provision import Provision
+from drlctl.runtime.node.releases import HeldRelease
+from drlctl.runtime.protocol import events
+from drlctl.runtime.protocol.identity import HostedModel, HostedModels
+from drlctl.runtime.protocol.permissions import trusts_edge
+from drlctl.runtime.protocol.policy import Fallback, PolicyStore
+
+
+def edge_trust(config: NodeConfig) -> Callable[[str], bool]:
+    """Whether the node may use an edge that others name. A device has keys towards its edges even if it listens without them."""
+    has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
+    return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
+
+
+def equipment_of(
+    config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None, first: events.ReleaseLoaded | None
+) -> Equipment:
+    """`first`: the release with which the node starts. Raises InvalidConfig, and the errors of `PolicyStore.own`."""
+    batching = config.topology.tier(config.tier).batching
+    if not provision.in_memory and batching.max_batch > 1 and batching.fixed_fraction is None:
+        raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
+    copied = first.models if first is not None else ()
+    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version, one.file) for one in copied] or provision.models)
+    own = policies.own(provision.models) if policies is not None else None
+    fractions = {one.key: one.fixed_fractions for one in copied}
+    return Equipment(
+        models=models,
+        manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
+        model_memory=provision.model_memory,
+        fixed_fractions=fractions or {name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
+        difficulty=_difficulty(config),
+        release=HeldRelease(first.ref, models.in_use, first.policy) if first is not None else HeldRelease(None, models.in_use, own),
+        fallback=fallback,
+        trusts=edge_trust(config),
+        processor=describe_processor(),
+        host_cores=usable_cores(),
+    )
+
+
+def _difficulty(config: NodeConfig) -> dict[str, DifficultyPredictor]:
+    """Model -> its difficulty predictor. The first model must have one, others may.
+
+    Raises InvalidPredictor if it is missing or of other weights than the model; InvalidConfig for a device without model folders.
+    """
+    if not config.topology.tier(config.tier).difficulty:
+        return {}
+    if not config.model_dirs:
+        raise InvalidConfig("difficulty prediction needs the first model's folder in model_dirs: fetched models have no predictor")
+    first, *others = map(Path, config.model_dirs)
+    folders = [first, *(folder for folder in others if (folder / DIFFICULTY_NAME).exists())]
+    return {predictor.card.model: predictor for predictor in map(read_difficulty, folders) if predictor.targets}
