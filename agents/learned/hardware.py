@@ -60,8 +60,10 @@ def hardware_of(scenario: Scenario, profile: Profile) -> Hardware:
         name: Link(
             rate_bytes_per_s=median_rate(config, measured, name, "up"),
             delay_s=config.delay_s if config.emulated else measured.delay_s,
-            emulated=config.emulated,
+            emulated=config.emulated and profile.speeds is None,  # else the scenario has a model of the measured link
         )
         for name, config, measured in (("uplink", scenario.topology.uplink, profile.uplink), ("wan", scenario.topology.wan, profile.wan))
     }
-    return Hardware(machines=profile.machines, links=links)
+    if profile.has_cloud:
+        return Hardware(machines=profile.machines, links=links)
+    return Hardware(machines={tier: one for tier, one in profile.machines.items() if tier != "cloud"}, links={"uplink": links["uplink"]})

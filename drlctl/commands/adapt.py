@@ -9,26 +9,33 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ProfileOption, ScenarioArgument, SetOption, TimestepsOption
+from drlctl.commands.options import JsonOption, ProfileOption, ScenarioOrSiteArgument, SetOption, TimestepsOption
 from drlctl.console.completion import complete_bundle
 from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.serving.controller.recorder import Recorded
-    from drlctl.workflows.training.adapting import Learner
+    from drlctl.workflows.training.adapting import Learner, SiteLearner
 
 PERIOD_S = 2.0
 """Time between two looks at the recorded requests."""
 
 
 def command(
-    bundle: Annotated[Path, typer.Option(help="The policy with which the controller was started.", autocompletion=complete_bundle)],
-    learning: Annotated[Path, typer.Option(help="The folder that the controller has as --learning.")],
-    scenario: ScenarioArgument = "congested",
+    scenario: ScenarioOrSiteArgument = "",
+    site: Annotated[
+        bool, typer.Option("--site", help="Learn for a site, on its controller's host; it needs no scenario, --bundle or --learning.")
+    ] = False,
+    bundle: Annotated[
+        Path | None,
+        typer.Option(help="The policy with which the controller was started [default: none].", autocompletion=complete_bundle),
+    ] = None,
+    learning: Annotated[Path | None, typer.Option(help="The folder that the controller has as --learning [default: none].")] = None,
     settings: SetOption = None,
     profile: ProfileOption = None,
     keys: Annotated[
-        Path | None, typer.Option(help="Folder of the learner's own key, which signs its policies [default: this user's key, if any].")
+        Path | None,
+        typer.Option(help="Folder of the learner's own key, which signs its policies [default: the site's key, else this user's]."),
     ] = None,
     requests: Annotated[int, typer.Option(min=20, help="Number of recent requests from which an update learns.")] = 500,
     every: Annotated[float, typer.Option(min=1.0, help="Seconds between two updates while there is no drift.")] = 3600.0,
@@ -48,34 +55,44 @@ def command(
     from drlctl.runtime.errors import DrlctlError, InvalidInput
     from drlctl.runtime.extras import require
     from drlctl.runtime.keys.keyring import Keyring, own_key
-    from drlctl.serving.controller.recorder import read_recorded
+    from drlctl.serving.site.folder import site_dir
 
-    chosen = load_scenario(scenario, settings=settings)
-    trained = load_bundle(bundle)
-    key = Keyring(keys).own if keys is not None else own_key()
+    if site and (bundle or learning or settings or profile):
+        raise typer.BadParameter(
+            "its folder has all that is needed; leave out --bundle, --learning, --set and --profile", param_hint="--site"
+        )
+    if not site and (bundle is None or learning is None):
+        raise typer.BadParameter("give both, or --site", param_hint="--bundle and --learning")
+    key = Keyring(keys).own if keys is not None else None
     if keys is not None:
         os.environ["DRLCTL_KEYS"] = str(keys)  # training would else read this user's key, which a sandbox may hide
     require("train")
     from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.training.adapting import Learner, Schedule
+    from drlctl.workflows.training.adapting import Learner, Schedule, SiteLearner
 
-    learner = Learner(ensure_pair(chosen, trained.manifest.cost_model.model, profile), trained, learning, key, n_timesteps)
-    recorded = read_recorded(learning, requests)
+    learner: Learner | SiteLearner
+    if bundle is not None and learning is not None:
+        trained = load_bundle(bundle)
+        pair = ensure_pair(load_scenario(scenario or "congested", settings=settings), trained.manifest.cost_model.model, profile)
+        learner = Learner(pair, trained, learning, key or own_key(), n_timesteps)
+    else:
+        learner = SiteLearner(Path(scenario) if scenario else site_dir(), key, n_timesteps)
+    recorded = learner.recorded(requests)
     schedule = Schedule(requests, every)
     if once and len(recorded) < requests:
-        raise InvalidInput(f"{learning} has {len(recorded)} requests, expected {requests}: `drlctl serve --learning` records them")
+        raise InvalidInput(f"{learner.folder} has {len(recorded)} requests to learn from, expected {requests}; --requests sets that number")
     if hasattr(os, "nice"):
         os.nice(19)
     if once:
         _update(learner, recorded, as_json)
         return
-    note(f"waiting for drift in the last {requests} requests; {learning} has {len(recorded)} of them so far")
+    note(f"waiting for drift in the last {requests} requests; {learner.folder} has {len(recorded)} of them so far")
     try:
         while True:
             try:
-                if schedule.is_due(recorded := read_recorded(learning, requests)):
+                if schedule.is_due(recorded := learner.recorded(requests)):
                     _update(learner, recorded, as_json)
-                    schedule.updated((read_recorded(learning, 1) or recorded)[-1].at_s)
+                    schedule.updated((learner.recorded(requests) or recorded)[-1].at_s)
             except (DrlctlError, OSError) as exc:
                 note(f"no update: {exc}")
             time.sleep(PERIOD_S)
@@ -83,7 +100,7 @@ def command(
         note("stopping")
 
 
-def _update(learner: Learner, recorded: list[Recorded], as_json: bool) -> None:
+def _update(learner: Learner | SiteLearner, recorded: list[Recorded], as_json: bool) -> None:
     """Make one update, and print its result."""
     from drlctl.envs.workload import mean_rate_per_s
 

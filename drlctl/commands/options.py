@@ -17,6 +17,15 @@ if TYPE_CHECKING:
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
 ]
+ScenarioOrSiteArgument = Annotated[
+    str,
+    typer.Argument(
+        help="A shipped scenario, or the path of a .toml file [default: congested]. With --site, the site's folder [default: $DRLCTL_SITE,"
+        " else ~/.local/share/drlctl/site].",
+        show_default=False,
+        autocompletion=complete_scenario,
+    ),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON value on stdout and nothing else there.")]
 WideOption = Annotated[bool, typer.Option("--wide", help="Print all columns of tables, even if they do not fit the terminal.")]
 StateOption = Annotated[

@@ -12,7 +12,7 @@ from drlctl.commands.options import (
     ModelOption,
     ProfileOption,
     RayOption,
-    ScenarioArgument,
+    ScenarioOrSiteArgument,
     SeedOption,
     SetOption,
     TimestepsOption,
@@ -21,6 +21,7 @@ from drlctl.commands.options import (
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
+    from drlctl.workflows.training.measured_site import MeasuredSite
     from drlctl.workflows.training.policy_training import Trained, Training
 
 NUM_SHOWN = 5
@@ -28,7 +29,10 @@ NUM_SHOWN = 5
 
 
 def command(
-    scenario: ScenarioArgument = "congested",
+    scenario: ScenarioOrSiteArgument = "",
+    site: Annotated[
+        bool, typer.Option("--site", help="Train for the machines, links and load that the site's controller has seen; run it on its host.")
+    ] = False,
     model: ModelOption = "",
     profile: ProfileOption = None,
     algo: Annotated[Literal["ppo", "dqn"], typer.Option(help="Learning algorithm.")] = "ppo",
@@ -67,10 +71,12 @@ def command(
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
+    With --site, nothing is measured, and no scenario is needed.  `drlctl release --bundle` then rolls the policy out.
+
     With --trials, the other settings are searched, beginning with their defaults.  Run the same command again for more trials.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.envs.scenario import load_scenario
+    from drlctl.envs.scenario import load_scenario, with_settings
     from drlctl.runtime.extras import require
 
     if trials and (seeds > 1 or resume or overwrite):
@@ -79,31 +85,58 @@ def command(
         )
     if storage and not trials:
         raise typer.BadParameter("it has an effect only with --trials; leave it out", param_hint="--storage")
-    chosen = load_scenario(scenario, settings=settings)
+    if site and (model or profile or resume):
+        raise typer.BadParameter(
+            "it uses the model in use and the latest requests; leave out --model, --profile and --resume", param_hint="--site"
+        )
+    found = _measured(scenario) if site else None
+    chosen = (
+        with_settings(found.pair.scenario, settings) if found is not None else load_scenario(scenario or "congested", settings=settings)
+    )
     config = config_of(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray, "tune": trials}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
+    from drlctl.serving.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.training.policy_training import Training
 
     folder = (out or Path("runs/tune")) if trials else _folder(out or Path("runs/train"), resume=resume, overwrite=overwrite)
-    chosen, fitting = ensure_pair(chosen, model, profile)
+    chosen, fitting = (chosen, found.pair.profile) if found is not None else ensure_pair(chosen, model, profile)
+    decisions = general_cost_model(found.reference, chosen).decisions if found is not None else None
     note(*training_notice(chosen))
     training = Training(
-        scenario=with_queue_factors(chosen, fitting),
+        scenario=with_queue_factors(chosen, fitting, decisions),
         profile=fitting,
         algo=algo,
         seed=seed,
         timesteps=n_timesteps,
         config=config,
         tensorboard=tensorboard,
+        decisions=decisions,
     )
-    source = scenario + as_options(settings)
+    place = f"--site {scenario}".strip() if site else scenario or "congested"
+    source = place + as_options(settings)
     if trials:
         _search(training, trials, storage, folder, ray, source, as_json=as_json)
     else:
-        _train(training, seeds, folder, ray, source, as_json=as_json)
+        release = f"release --site {scenario}" if scenario else "release"
+        _train(training, seeds, folder, ray, source, release if site else "", as_json=as_json)
+
+
+def _measured(folder: str) -> MeasuredSite:
+    """The site as its controller has seen it.  Prints what was found."""
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.workflows.training.measured_site import measured_site, site_requests
+
+    site = Path(folder) if folder else site_dir()
+    with ProgressLine() as progress:
+        requests = site_requests(site)
+        progress("testing codecs on the model's examples", 0.0)
+        found = measured_site(site, requests)
+    first, *parts = found.describe()
+    note(f"training for {first}:", *(f"  {line}" for line in parts))
+    return found
 
 
 def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
@@ -144,8 +177,11 @@ def _search(training: Training, num_trials: int, storage: str, out: Path, ray: s
     print_text(f"next: drlctl train {source}{as_options(best)} --algo {training.algo} --seeds 5 --seed {training.seed + 1}")
 
 
-def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, *, as_json: bool) -> None:
-    """Train with each seed, and print the costs.  `source` is the scenario with its settings, for the next command."""
+def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, release: str, *, as_json: bool) -> None:
+    """Train with each seed, and print the costs.
+
+    For the next command, `source` is the scenario with its settings, and `release` the command for a site; empty without one.
+    """
     from drlctl.agents.learned.hardware import hardware_of
     from drlctl.envs.simulation.supported import not_trained_on
     from drlctl.workflows.training.policy_training import train_seeds
@@ -165,6 +201,8 @@ def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str,
             for one in results
         ]
         print_json(shown[0] if num_seeds == 1 else shown)
+    elif release:
+        _print_results(release, results)
     elif training.profile.of_running_nodes:
         for line in hardware_of(training.scenario, training.profile).describe():
             note(f"trained for {line}")

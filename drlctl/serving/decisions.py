@@ -43,6 +43,18 @@ REFITTED = (
     "queue_factors",
 )
 """The fields of a cost model that a learner may change.  The first two differ only from those of older bundles."""
+REFITTED_WITH_SPEEDS = (
+    "speeds",
+    "tier_cores",
+    "uplink",
+    "wan",
+    "uplink_down_bytes_per_s",
+    "wan_down_bytes_per_s",
+    "uplink_bytes",
+    "wan_bytes",
+    "deadline_s",
+)
+"""Further ones if it names its speeds.  Such a cost model begins with assumptions about links, pictures and deadlines."""
 MAX_FITTED = 32
 """Policies with the speeds of different devices that are kept."""
 
@@ -108,7 +120,8 @@ def check_refitted(before: CostModel, after: CostModel) -> None:
     """Raise InvalidBundle unless two cost models differ only in what a learner measures."""
     if before.job is not None:
         raise InvalidBundle("a learner cannot adapt a policy that decides a training job, because devices do not report the job's progress")
-    if changed := [name for name in CostModel.__struct_fields__ if name not in REFITTED and getattr(before, name) != getattr(after, name)]:
+    refitted = REFITTED + (REFITTED_WITH_SPEEDS if before.speeds is not None and after.speeds is not None else ())
+    if changed := [name for name in CostModel.__struct_fields__ if name not in refitted and getattr(before, name) != getattr(after, name)]:
         raise InvalidBundle(f"{changed[0]} differs from that of the bundle in use; give the learner that bundle's scenario and profile")
     per_byte_s = after.files.decode_s_per_byte if after.files is not None else ()
     if len(after.link_ranges) != 2 or max(*after.device_s, *after.edge_s, *after.cloud_s, *per_byte_s) > MAX_SECONDS:

@@ -40,7 +40,7 @@ RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median is of the samples of this time, but of at least and at most so many."""
-FOLLOW_S = 5.0
+FOLLOW_S = 2.0
 """Time that a node has to report a new speed, for a cost model that follows it."""
 PROBE_S = 2.0
 """During drift, an unused tier that has drifted, or was never measured, gets a request this often."""
@@ -76,6 +76,10 @@ class _Samples:
         if self._samples and self._samples[-1][1] < at_s:
             self._samples.clear()
             self.beyond_since_s = math.inf
+
+    @property
+    def oldest_at_s(self) -> float:
+        return self._samples[0][1]
 
     @property
     def last_ratio(self) -> float:
@@ -186,10 +190,10 @@ class DriftWatch:
         return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond)
 
     def _has_lasted(self, part: Part, is_beyond: bool) -> bool:
-        """Whether a tier has been beyond the limit for so long that its node should have reported another speed."""
+        """Whether a tier is still beyond the limit in requests that came after its node should have reported another speed."""
         samples = self._samples[part]
         samples.beyond_since_s = min(samples.beyond_since_s, self._now_s) if is_beyond else math.inf
-        return self._now_s - samples.beyond_since_s >= FOLLOW_S
+        return samples.oldest_at_s - samples.beyond_since_s >= FOLLOW_S
 
     def _correct(self) -> None:
         """Give the rule the measured speeds during drift.  That takes milliseconds, so changes of less than a fifth do not count."""

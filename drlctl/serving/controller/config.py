@@ -34,7 +34,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     max_drift: float = MAX_DRIFT
     """Factor between measured and expected times from which the corrected queue price decides (drlctl/serving/drift.py)."""
     learning: Path | None = None
-    """Folder that is shared with a learner (drlctl/serving/controller/recorder.py); None: nothing is recorded or learned."""
+    """Folder that is shared with a learner (drlctl/serving/controller/recorder.py); None: that of the site, if any."""
     grace_s: float = 10.0
     """Longest time from SIGTERM to the exit.  Source: a third of Kubernetes' termination grace period."""
     exit_with_parent: bool = False

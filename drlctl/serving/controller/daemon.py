@@ -63,6 +63,7 @@ from drlctl.serving.controller.release_source import ReleaseSource
 from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.fallback import load_cost_model
+from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.members import has_members
 from drlctl.serving.site.registry import Registry
 from drlctl.serving.systemd import notifying
@@ -99,13 +100,15 @@ class Daemon:
             raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
         if make_policy is not None and config.site is not None:
             raise InvalidConfig("the releases of a site have bundles: give either --policy or --site")
+        if config.site is not None and config.learning is None:
+            config = msgspec.structs.replace(config, learning=measured_dir(config.site))
         self._config = config
         self._page = ""
         self.metrics = Metrics(self.ready)
         signers = Keyring(config.keys).signers() if config.keys is not None else None
         others = [load_cost_model(path, signers) for path in config.cost_models]
-        self._recorder = Recorder(config.learning) if config.learning is not None else None
         self._registry = Registry(config.site) if config.site is not None and has_members(config.site) else None
+        self._recorder = Recorder(config.learning, is_needed=config.site is None) if config.learning is not None else None
         self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
         self._supervisor = Supervisor(self._source.first, self.metrics, others, config.max_drift, self._recorder)
         self._rollout = self._supervisor.rollout()

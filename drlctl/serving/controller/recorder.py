@@ -1,33 +1,46 @@
-"""The folder that controller and learner share: recorded requests, and the learner's newest policy.
+"""The folder of recorded requests, from which `drlctl train --site` and the learner fit the simulator.
 
-requests.jsonl        one line for each ended request: its observation, decision and outcome; no inputs and no answers
-requests.old.jsonl    the lines before; both files together have at most about 2 * MAX_FILE_BYTES
-candidate/            the bundle that the learner offers
+requests/NAME.jsonl    one line for each ended request of a device: observation, speeds, decision and outcome; no inputs and no answers
+requests/NAME.old      the lines before
+candidate/             the bundle that the learner offers
+
+Each device has its own files and its own room in the queue to the disk.  So a device that reports much pushes out only its own requests.
 """
 
 from __future__ import annotations
 
+import errno
+import hashlib
+import heapq
 import logging
 import os
+import re
+import tempfile
 import threading
+import time
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
+from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.runtime.files import open_regular
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.runtime.messages import Ended, Observation
+from drlctl.runtime.messages import Ended, Observation, Tier
 
 log = logging.getLogger(__name__)
 
-REQUESTS_NAME = "requests.jsonl"
-OLD_NAME = "requests.old.jsonl"
+REQUESTS_NAME = "requests"
 CANDIDATE_NAME = "candidate"
-MAX_FILE_BYTES = 64 << 20
+NEW, OLD = ".jsonl", ".old"
+MAX_FILE_BYTES = 8 << 20
+MAX_RECORDED_DEVICES = 16
+REPLACED_AFTER_S = 3600.0
+"""A further device replaces one that has had no request for so long."""
 LINE_BYTES = 8192
-"""Assumed length of a line when the end of a file is read.  Lines have about 1,400 bytes."""
-MAX_WAITING = 1000
+"""Assumed length of a line when the end of a file is read.  Lines have about 1,700 bytes."""
+MAX_WAITING, MAX_WAITING_OF_DEVICE = 1000, 200
 """Reports that may wait for the disk."""
 
 
@@ -38,6 +51,8 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     """Time of the observation, in seconds since 1970."""
     device: str
     observation: Observation
+    speeds: dict[Tier, TierSpeed] = {}
+    """Of the tiers that the device reached."""
     reason: str
     """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
     digest: str
@@ -51,47 +66,96 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
 class Recorder:
     """Appends requests in a thread of its own.  If the disk is slow or full, it drops them."""
 
-    def __init__(self, folder: Path) -> None:
-        """Raises OSError if the folder cannot be written."""
-        folder.mkdir(parents=True, exist_ok=True)
-        self._path = folder / REQUESTS_NAME
-        open_regular(self._path, "ab").close()
-        self._room = threading.Semaphore(MAX_WAITING)
+    def __init__(self, folder: Path, *, is_needed: bool = True) -> None:
+        """With `is_needed`, raises OSError if the folder cannot be written now."""
+        self._folder = folder / REQUESTS_NAME
+        if is_needed:
+            _requests_in(folder).mkdir(parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=self._folder).close()
+        self._num_waiting = Counter[str]()
+        self._counting = threading.Lock()
         self._thread: JobThread[Sequence[Recorded], None] = JobThread("recorder", self._write, lambda: None)
         self._is_failing = False
 
     def add(self, requests: Sequence[Recorded]) -> None:
-        """Record requests without waiting."""
-        if requests and self._room.acquire(blocking=False):
-            self._thread.submit(requests)
+        """Record requests of one device without waiting."""
+        with self._counting:
+            if requests and self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE and self._num_waiting.total() < MAX_WAITING:
+                self._num_waiting[requests[0].device] += 1
+                self._thread.submit(requests)
 
     def close(self) -> None:
         """Stop recording."""
         self._thread.close()
 
     def _write(self, requests: Sequence[Recorded]) -> None:
-        self._room.release()
+        device = requests[0].device
+        with self._counting:
+            self._num_waiting -= Counter([device])
         try:
-            with open_regular(self._path, "ab") as file:
-                file.write(msgspec.json.Encoder().encode_lines(requests))
-                is_full = file.tell() > MAX_FILE_BYTES
-            if is_full:
-                self._path.replace(self._path.with_name(OLD_NAME))
+            self._append(_requests_in(self._folder.parent) / (_file_name(device) + NEW), requests)
         except OSError as exc:
             if not self._is_failing:
-                log.warning("requests are not recorded, because %s cannot be written: %s", self._path, exc.strerror)
+                log.warning("requests are not recorded, because %s cannot be written: %s", self._folder, exc.strerror)
             self._is_failing = True
         else:
             self._is_failing = False
 
+    def _append(self, path: Path, requests: Sequence[Recorded]) -> None:
+        if not path.exists() and not self._make_room():
+            return
+        with open_regular(path, "ab") as file:
+            file.write(msgspec.json.Encoder().encode_lines(requests))
+            is_full = file.tell() > MAX_FILE_BYTES
+        if is_full:
+            path.replace(path.with_suffix(OLD))
+            open_regular(path, "ab").close()
+
+    def _make_room(self) -> bool:
+        """Whether there is room for the files of one more device."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        written = {path: path.lstat().st_mtime for path in self._folder.glob(f"*{NEW}")}
+        if len(written) < MAX_RECORDED_DEVICES:
+            return True
+        oldest = min(written, key=written.__getitem__)
+        if time.time() - written[oldest] < REPLACED_AFTER_S:
+            return False
+        oldest.with_suffix(OLD).unlink(missing_ok=True)
+        oldest.unlink()
+        return True
+
+
+def _requests_in(folder: Path) -> Path:
+    """Raises OSError for a symbolic link, with which a learner could make the controller write elsewhere."""
+    path = folder / REQUESTS_NAME
+    if path.is_symlink():
+        raise OSError(errno.ELOOP, "symbolic links are not followed here", str(path))
+    return path
+
+
+def _file_name(device: str) -> str:
+    """A device may have any name."""
+    return f"{re.sub(r'[^A-Za-z0-9_-]', '_', device)[:40]}-{hashlib.sha256(device.encode()).hexdigest()[:8]}"
+
+
+def read_by_device(folder: Path, number: int) -> list[list[Recorded]]:
+    """The last `number` requests of each device that has any, the oldest first.  Damaged lines are skipped.  Raises OSError."""
+    found = (_last_requests(path, number) for path in sorted(_requests_in(folder).glob(f"*{NEW}")))
+    return [requests for requests in found if requests]
+
 
 def read_recorded(folder: Path, number: int) -> list[Recorded]:
-    """The last `number` requests, the oldest first.  Damaged lines and missing files are skipped.  Raises OSError."""
+    """The last `number` requests of all devices together, as in `read_by_device`."""
+    return list(heapq.merge(*read_by_device(folder, number), key=lambda request: request.at_s))[-number:]
+
+
+def _last_requests(path: Path, number: int) -> list[Recorded]:
     found: list[Recorded] = []
-    for name in (REQUESTS_NAME, OLD_NAME):
-        for line in reversed(_end_of(folder / name, (number - len(found)) * LINE_BYTES).splitlines()):
+    decoder = msgspec.json.Decoder(Recorded)
+    for each in (path, path.with_suffix(OLD)):
+        for line in reversed(_end_of(each, (number - len(found)) * LINE_BYTES).splitlines()):
             try:
-                found.append(msgspec.json.decode(line, type=Recorded))
+                found.append(decoder.decode(line))
             except (msgspec.MsgspecError, ValueError, RecursionError):
                 continue  # the first line is cut off, and the last may still be written
             if len(found) == number:

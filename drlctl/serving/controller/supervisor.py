@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder
@@ -280,6 +281,7 @@ class Supervisor:
                     at_s=now_s - origin.age_s,
                     device=device.name,
                     observation=origin.observation,
+                    speeds=reported_speeds(device.report.nodes, origin.observation.version),
                     reason=origin.reason,
                     digest=origin.digest or self.loaded.digest,
                     in_rollout=self._candidate is not None,

@@ -28,19 +28,19 @@ LARGEST_LOAD = 3.0
 """A reported load of the edge counts as at most this many times its capacity."""
 LONGEST_GAP = 20
 """A gap between two requests counts as at most this many times the upper quartile, so that a pause does not hide the load."""
+LONGEST_GAP_S = 10.0
+"""Nor does it count as longer than this.  All queues are empty by then, and the simulator would only compute more heartbeats."""
 
 
 def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
     """Scenario and profile as these requests of one device have met them.  Parts with too few measurements stay as they are.
 
+    So do the times of a profile that names its speeds, because nodes measure those.
+
     Raises InvalidConfig for measurements that no scenario can have.
     """
     scenario, profile = before
-    comparison = RequestComparer(build_cost_model(profile, scenario))
-    times = [comparison.times(request.observation, request.ended) for request in requests]
-    factors: dict[str, float] = {
-        tier: _median([each[tier].measured_s / each[tier].expected_s for each in times if tier in each], 1.0) or 1.0 for tier in TIERS
-    }
+    factors = _factors(before, requests) if profile.speeds is None else {}
     answered = [request.ended for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
     base_s = _median([max(0.0, ended.latency_s - sum(ended.parts_s)) for ended in answered], profile.overheads.base_s)
     links = {}
@@ -50,6 +50,13 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
     profile = replace(profile.slowed(factors), overheads=replace(profile.overheads, base_s=base_s))
     scenario = replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests))
     return Pair(replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None), profile)
+
+
+def _factors(before: Pair, requests: Sequence[Recorded]) -> dict[str, float]:
+    """Tier -> its measured times over those of the profile."""
+    comparison = RequestComparer(build_cost_model(before.profile, before.scenario))
+    times = [comparison.times(request.observation, request.ended) for request in requests]
+    return {tier: _median([each[tier].measured_s / each[tier].expected_s for each in times if tier in each], 1.0) or 1.0 for tier in TIERS}
 
 
 def _median(values: Sequence[float], otherwise: float) -> float:
@@ -77,9 +84,15 @@ def _link(before: LinkConfig, views: Sequence[LinkView]) -> LinkConfig:
     return replace(before, rate=replace(shape, median_bytes_per_s=median, sigma=sigma), delay_s=delay_s)
 
 
+def gaps_s(requests: Sequence[Recorded]) -> np.ndarray:
+    """The times between successive requests, with long pauses shortened."""
+    gaps = np.diff(sorted(request.at_s for request in requests))
+    return np.minimum(gaps, min(LONGEST_GAP * np.quantile(gaps, 0.75), LONGEST_GAP_S)) if len(gaps) else gaps
+
+
 def _load(before: WorkloadConfig, requests: Sequence[Recorded]) -> WorkloadConfig:
-    gaps_s = np.diff(sorted(request.at_s for request in requests))
-    if len(gaps_s) < MIN_SAMPLES or (longest_s := LONGEST_GAP * np.quantile(gaps_s, 0.75)) <= 0:
+    gaps = gaps_s(requests)
+    if len(gaps) < MIN_SAMPLES or gaps.mean() <= 0:
         return before
-    factor = 1 / float(np.minimum(gaps_s, longest_s).mean()) / mean_rate_per_s(before)
+    factor = 1 / float(gaps.mean()) / mean_rate_per_s(before)
     return replace(before, rate_per_s=before.rate_per_s * factor, burst_rate_per_s=before.burst_rate_per_s * factor)

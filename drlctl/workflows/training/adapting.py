@@ -22,9 +22,13 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
-from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorded
+from drlctl.serving.controller.recorder import CANDIDATE_NAME, Recorded, read_recorded
 from drlctl.serving.decisions import check_refitted
+from drlctl.serving.site.folder import measured_dir
+from drlctl.serving.site.releases import site_key
+from drlctl.workflows.profiles.as_measured import TooFewRequests
 from drlctl.workflows.profiles.refit import refit
+from drlctl.workflows.training.measured_site import measured_site, site_requests
 
 DRIFT_SHARE = 0.8
 """Share of the recent requests that must have met drift.  Then the change has lasted, and their medians describe the new state."""
@@ -77,41 +81,88 @@ class Learner:
                 " objective; give the scenario of its training"
             )
         check_refitted(trained.cost_model, build_cost_model(pair.profile, scenario, trained.cost_model.decisions))
-        self._folder = folder
-        self._key = key
-        self._timesteps = timesteps
+        self.folder = folder
+        self._trainer = _Trainer(folder, key, timesteps)
         self._known = {bundle.manifest.digest: (pair, bundle)}
         """The operator's policy first, then the one in use and the last candidate."""
-        self._seed = 0
+
+    def recorded(self, number: int) -> list[Recorded]:
+        """The last requests of all devices, at most so many.  Raises OSError."""
+        return read_recorded(self.folder, number)
 
     def update(self, requests: Sequence[Recorded], progress: Progress) -> tuple[Pair, Bundle]:
         """Train the policy in use for the device with the most requests, and offer it.  Raises what `refit` and `train` raise."""
         first = next(iter(self._known))
         in_use = requests[-1].digest if requests[-1].digest in self._known else first
         before, bundle = self._known[in_use]
-        decisions = bundle.manifest.cost_model.decisions
         progress("fitting the simulator", 0.0)
-        scenario, profile = fitted = refit(before, _of_busiest(requests))
-        self._seed += 1
+        fitted = refit(before, _of_busiest(requests))
+        candidate = self._trainer.offer(fitted, bundle, self._known[first][0].scenario.topology, progress)
+        self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
+        return fitted, candidate
+
+
+class SiteLearner:
+    """Makes candidates for the controller of a site.  Each starts from the release in use."""
+
+    def __init__(self, site: Path, key: OwnKey | None = None, timesteps: int | None = None) -> None:
+        """Without `key`, the site's own key signs.  Raises InvalidConfig if the folder is no site."""
+        self.folder = measured_dir(site)
+        self._site = site
+        self._trainer = _Trainer(self.folder, key or site_key(site), timesteps)
+
+    def recorded(self, number: int) -> list[Recorded]:
+        """The last requests of the typical device; none while no device has had enough.  Raises InvalidRelease and OSError."""
+        try:
+            return site_requests(self._site, number, fewest=number // 2)
+        except TooFewRequests:
+            return []
+
+    def update(self, requests: Sequence[Recorded], progress: Progress) -> tuple[Pair, Bundle]:
+        """Train the policy in use for these requests of one device, and offer it.  Raises what `measured_site` and `train` raise."""
+        progress("fitting the simulator", 0.0)
+        fitted, bundle, *_ = measured_site(self._site, requests)
+        in_use = bundle.manifest.cost_model
+        if in_use.speeds is None:
+            raise InvalidBundle(
+                "the policy in use was trained for a scenario file; give the learner that scenario, or release a policy of"
+                " `drlctl train --site`"
+            )
+        check_refitted(in_use, build_cost_model(fitted.profile, fitted.scenario, in_use.decisions))
+        return fitted, self._trainer.offer(fitted, bundle, Topology(), progress)
+
+
+@dataclass
+class _Trainer:
+    """Trains candidates, and writes them into the folder that the controller reads."""
+
+    folder: Path
+    key: OwnKey | None
+    timesteps: int | None
+    seed: int = 0
+
+    def offer(self, fitted: Pair, bundle: Bundle, topology: Topology, progress: Progress) -> Bundle:
+        """Train the bundle further.  `topology` tells which links are emulated in fact."""
+        scenario, profile = fitted
+        decisions = bundle.manifest.cost_model.decisions
+        self.seed += 1
         with tempfile.TemporaryDirectory(prefix="drlctl-") as scratch:
             result = train(
                 with_queue_factors(scenario, profile, decisions),
                 profile,
                 algo=bundle.manifest.algorithm,
-                seed=self._seed,
-                timesteps=self._timesteps,
+                seed=self.seed,
+                timesteps=self.timesteps,
                 decisions=decisions,
                 start=bundle.weights,
                 num_evaluations=4,
                 out_dir=Path(scratch),
                 progress=progress,
             )
-        trained = _with_measured_links(result.bundle, self._known[first][0].scenario.topology)
-        candidate = save_bundle(trained, self._folder / CANDIDATE_NAME, self._key)
-        for path in (*(self._folder / CANDIDATE_NAME).iterdir(), self._folder / CANDIDATE_NAME):
+        candidate = save_bundle(_with_measured_links(result.bundle, topology), self.folder / CANDIDATE_NAME, self.key)
+        for path in (*(self.folder / CANDIDATE_NAME).iterdir(), self.folder / CANDIDATE_NAME):
             path.chmod(0o750 if path.is_dir() else 0o640)  # the controller may be another user of the same group
-        self._known = {first: self._known[first], in_use: self._known[in_use], candidate.manifest.digest: (fitted, candidate)}
-        return fitted, candidate
+        return candidate
 
 
 def _with_measured_links(bundle: Bundle, topology: Topology) -> Bundle:

@@ -12,6 +12,7 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Grid
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
@@ -27,6 +28,7 @@ class Training(msgspec.Struct, frozen=True, kw_only=True):
     timesteps: int | None = None
     config: PPOConfig | DQNConfig | None = None
     tensorboard: bool = False
+    decisions: tuple[Decision, ...] | None = None
 
 
 class Trained(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +60,7 @@ def train_part(part: Part, progress: Progress) -> Trained:
         seed=training.seed,
         timesteps=training.timesteps,
         config=training.config,
+        decisions=training.decisions,
         out_dir=folder,
         progress=progress,
         resume=True,

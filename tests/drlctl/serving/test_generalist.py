@@ -91,9 +91,9 @@ def test_a_slow_device_expects_its_backlog_before_it_has_computed() -> None:
     assert device.node.telemetry(0.72)[0].backlog_s == pytest.approx(20 * 0.031)
 
 
-@pytest.mark.parametrize(("reported", "beyond"), [(5.0, set()), (1.0, {"edge"})])
-def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: float, beyond: set[str]) -> None:
-    """From the start it takes five times as long as at first.  Its report changes three seconds later, or never."""
+@pytest.mark.parametrize(("reported", "used_s", "beyond"), [(5.0, 12, set()), (1.0, 12, {"edge"}), (1.0, 2, set())])
+def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: float, used_s: float, beyond: set[str]) -> None:
+    """It takes five times as long as it says.  Its report changes three seconds later, or never.  Old requests prove nothing."""
     watch = BundleOnDevice(bundle()).fallback
     observation = replace(make_observation(deadline_s=2.0), model=MANIFEST.model)
     parts = Breakdown(compute_s=(0.0, 5 * 0.031, 0.0))
@@ -103,7 +103,8 @@ def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: 
     for at_s in np.arange(0, 12, 0.25).tolist():
         edge = NodeTelemetry(tier="edge", speeds=speeds(reported if at_s >= 3 else 1.0))
         nodes = (NodeTelemetry(tier="device", speeds=speeds(20.0)), edge)
-        watch.read(DeviceReport(name="a", emulated=False, nodes=nodes, links=observation.links, ended=ended, origins=origins), at_s)
+        report = DeviceReport(name="a", emulated=False, nodes=nodes, links=observation.links, ended=ended, origins=origins)
+        watch.read(report if at_s < used_s else replace(report, ended=()), at_s)
         seen |= watch.beyond
     assert seen == beyond
 

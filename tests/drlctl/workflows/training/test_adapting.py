@@ -17,7 +17,7 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import StatusQuery
-from drlctl.serving.controller.recorder import OLD_NAME, REQUESTS_NAME, Recorded, Recorder, read_recorded
+from drlctl.serving.controller.recorder import REQUESTS_NAME, Recorded, Recorder, read_by_device, read_recorded
 from drlctl.system.status import status_of
 from drlctl.workflows.profiles.refit import refit
 from drlctl.workflows.training.adapting import Learner, Schedule
@@ -43,19 +43,37 @@ def record(folder: Path, number: int, **slowdowns: float) -> list[Recorded]:
 def test_the_recorder_joins_by_id_limits_its_files_and_survives_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.serving.controller.recorder.MAX_FILE_BYTES", 100_000)
     record(tmp_path, 1)
-    with (tmp_path / REQUESTS_NAME).open("ab") as file:
+    (path,) = (tmp_path / REQUESTS_NAME).glob("*.jsonl")
+    with path.open("ab") as file:
         file.write(b'\xff\n{"at_s": 1')
     assert [(each.observation.request_id, each.ended.request_id) for each in read_recorded(tmp_path, 70)] == [
         (number, number) for number in range(331, 401)
     ]
-    assert (tmp_path / OLD_NAME).stat().st_size < 110_000
+    assert path.with_suffix(".old").stat().st_size < 110_000
+
+
+@pytest.mark.slow
+def test_a_device_pushes_out_only_its_own_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (one,) = record(tmp_path / "first", 1)
+    monkeypatch.setattr("drlctl.serving.controller.recorder.MAX_FILE_BYTES", 10_000)
+    monkeypatch.setattr("drlctl.serving.controller.recorder.MAX_RECORDED_DEVICES", 2)
+    with contextlib.closing(Recorder(tmp_path)) as writer:
+        for number, name in enumerate(["quiet", *["../loud"] * 100, "third", "quiet"]):
+            writer.add([replace(one, device=name, at_s=number)])
+        until(lambda: [each.at_s for each in read_recorded(tmp_path, 1)] == [102])
+    loud, quiet = read_by_device(tmp_path, 1000)
+    assert [each.at_s for each in quiet] == [0, 102]
+    assert (loud[-1].device, loud[-1].at_s) == ("../loud", 100)
+    assert len(loud) < 20
 
 
 def test_links_and_pipes_in_the_shared_folder_are_refused(tmp_path: Path) -> None:
     (tmp_path / REQUESTS_NAME).symlink_to(tmp_path / "own.key")
     with pytest.raises(OSError, match="symbolic links"):
         Recorder(tmp_path)
-    os.mkfifo(tmp_path / OLD_NAME)
+    (tmp_path / REQUESTS_NAME).unlink()
+    (tmp_path / REQUESTS_NAME).mkdir()
+    os.mkfifo(tmp_path / REQUESTS_NAME / "device.jsonl")
     with pytest.raises(OSError, match="not a regular file"):
         read_recorded(tmp_path, 1)
 
