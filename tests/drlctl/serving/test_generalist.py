@@ -11,11 +11,13 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Breakdown, Decided, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
+from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.events import Tick
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.metrics import Metrics
+from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.device_policy import BundleOnDevice
@@ -122,3 +124,18 @@ def test_the_controller_decides_as_the_device(own: float, version: str, cuts: tu
     assert isinstance(answer, Decided)
     assert answer.decision == policy.decide(observation).decision
     assert answer.decision.cuts == cuts
+
+
+@pytest.mark.parametrize("own", [1 / MAX_SLOWDOWN, 0.05, 20.0, MAX_SLOWDOWN])
+def test_the_page_explains_a_decision_with_the_speeds_that_the_device_had(own: float) -> None:
+    nodes = (NodeTelemetry(tier="device", speeds=speeds(own), cores=1 << 40), NodeTelemetry(tier="edge", speeds=speeds(1.0)))
+    observation = replace(make_observation(cloud__reachable=False, deadline_s=2.0), model=MANIFEST.model)
+    policy = BundleOnDevice(bundle())
+    policy.fallback.follow(nodes)
+    ended = ended_of(1, Outcome(request_id=1, status="ok", decision=policy.decide(observation).decision, exit=1, deadline_s=2.0))
+    origin = DecisionOrigin(observation=observation, reason="policy", digest=bundle().manifest.digest)
+    supervisor = Supervisor(prepare(bundle()), Metrics(lambda: True))
+    supervisor.read(Sender(b"a"), DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=(ended,), origins=(origin,)), 0.0)
+    candidates = explain(supervisor.history.requests.entries()[-1], bundle().manifest.cost_model).candidates
+    assert max(candidates, key=lambda one: one.preference or 0.0).is_chosen
+    assert max(one.parts_s[0] for one in candidates) == pytest.approx(own * 0.031)
