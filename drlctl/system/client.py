@@ -28,9 +28,9 @@ from drlctl.system.submitter import RequestOptions, ServedModel, Submitter, chec
 BATCH_IN_FLIGHT = 4
 """Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
 QUICK_BYTES = 1 << 18
+"""AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 MAX_REPEATS = 2
 """How often a request is prepared again because the device no longer has its version of the model."""
-"""AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 
 
 class Client:
