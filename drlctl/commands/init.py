@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 NEEDED: dict[str, tuple[Tier, ...]] = {"device": ("edge",), "edge": ("device", "cloud"), "cloud": ("edge", "device")}
 """Tier of the first machine -> the tiers for which it prints tokens."""
+OTHER_PORTS = "If a port is in use: --listen and --http choose those of the controller, --node-listen and --node-http those of the node"
 
 
 def command(
@@ -30,7 +31,9 @@ def command(
         ),
     ] = None,
     service: ServiceOption = False,
-    tier: Annotated[Literal["device", "edge", "cloud"], typer.Option(help="Tier of this machine. A single server is an edge.")] = "edge",
+    tier: Annotated[
+        Literal["device", "edge", "cloud"] | None, typer.Option(help="Tier of this machine. A single server is an edge [default: edge].")
+    ] = None,
     name: MachineNameOption = "",
     bundle: BundleOption = None,
     address: Annotated[
@@ -61,6 +64,7 @@ def command(
     It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
     options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
     """
+    from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.serving.site.folder import NODE_NAME, site_dir
@@ -83,15 +87,19 @@ def command(
         publish(folder, *first)
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
     machine = founding.prepare_node(folder, name, tier, options)
-    if not service:
-        founding.run_first_machine(folder, lambda: _print_ready(folder, "until Ctrl-C"), has_node=machine is not None)
-        note("stopped")
-        return
-    services.install([services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])])
-    _print_ready(folder, "as drlctl-controller.service and drlctl-node.service")
+    units = [services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])]
+    try:
+        if service:
+            services.install(units)
+            _print_ready(folder, f"as {' and '.join(unit.file_name for unit in units)}", " --service")
+        else:
+            founding.run_first_machine(units, lambda: _print_ready(folder, "until Ctrl-C"))
+            note("stopped")
+    except SystemFailure as exc:
+        raise SystemFailure(f"{exc}\n{OTHER_PORTS}") from exc
 
 
-def _print_ready(folder: Path, how: str) -> None:
+def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
     from drlctl.serving.site.members import read_members
     from drlctl.workflows.site.founding import new_token, page_address
@@ -102,6 +110,6 @@ def _print_ready(folder: Path, how: str) -> None:
     for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 else ():
         print_text()
         print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
-        print_join_line(new_token(folder, tier, VALID_HOURS * 3600)[0])
+        print_join_line(new_token(folder, tier, VALID_HOURS * 3600)[0] + options)
     print_text()
     print_text("`drlctl token new` prints the line for a further machine, and `drlctl status` shows all.")

@@ -78,7 +78,7 @@ def command(
     pages = pages_of(folder, changed)
     if changed != machine:
         save_machine(folder, changed)
-    note(f"this machine is the {changed.membership.tier} {changed.membership.name} of the site at {changed.controller_host}")
+    note(f"this machine is in the site at {changed.controller_host}, as {changed.membership.tier} with the name {changed.membership.name}")
     if pages is not None and changed.membership.tier == "device":
         note(f"it takes requests at http{'s' if pages.certificate else ''}://{http_address(changed)}/v2/models/NAME/infer")
     if not service:

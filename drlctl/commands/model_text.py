@@ -52,6 +52,7 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     if is_unlabelled:
         print_text(f"agreement: {_describe_answer(built.answer)}")
     _print_remarks(built)
+    print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
     if any(variant.accuracy for variant in built.variants.values()):
         print_text(f"next: drlctl train --model {built.name}")
     else:

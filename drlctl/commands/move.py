@@ -6,14 +6,15 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption
+from drlctl.commands.options import InsecureOption, JsonOption, SiteOption
 from drlctl.console.output import note, print_json, print_text
 
 
 def command(
-    source: Annotated[str, typer.Argument(help="Address of the edge that has the service: tcp://KEY@HOST:PORT.")],
-    target: Annotated[str, typer.Argument(help="Address of the running edge that gets it, as the devices reach it.")],
+    source: Annotated[str, typer.Argument(help="Edge that has the service: its name in the site, or tcp://KEY@HOST:PORT.")],
+    target: Annotated[str, typer.Argument(help="Running edge that gets it: its name, or its address as the devices reach it.")],
     wait: Annotated[float, typer.Option(min=0.0, help="Seconds to wait until all devices have left SOURCE.")] = 10.0,
+    site: SiteOption = None,
     insecure: InsecureOption = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -22,12 +23,20 @@ def command(
     TARGET fetches and loads the models of SOURCE, and copies its result cache.  Then the devices change over, while SOURCE finishes their
     requests.  The exit code is 1 if a device stays.  To undo a move, move back.
 
-    Your key needs the role operator on both edges.  Each edge's key needs the role edge on the other, and TARGET's on the devices.
+    In a site, give both names, on the controller's host.  With addresses, your key needs the role operator on both edges, and each edge's
+    key the role edge on the other, and TARGET's on the devices.
     """
     from drlctl.runtime.transport.sockets import Context
     from drlctl.system.move import move
 
-    with Context(insecure=insecure) as context:
+    keys = ""
+    if "://" not in source + target:
+        from drlctl.serving.site.folder import site_dir
+        from drlctl.workflows.site.founding import edge_address
+
+        folder = site or site_dir()
+        source, target, keys = edge_address(folder, source), edge_address(folder, target), str(folder / "keys")
+    with Context(keys, insecure) as context:
         moved = move(context, source, target, wait, note)
     if as_json:
         print_json(moved)

@@ -19,10 +19,17 @@ STARTING_PERIOD_S = 0.05
 """Time between two checks until the process is ready."""
 LONGEST_PERIOD_S = 1.0
 
+_STARTED = threading.Event()
+
 
 def is_supervised() -> bool:
     """Whether systemd waits for notifications."""
     return bool(os.environ.get("NOTIFY_SOCKET"))
+
+
+def counts_as_started() -> bool:
+    """Whether systemd has heard that this process is ready.  If the process ends before, `systemctl start` fails."""
+    return _STARTED.is_set()
 
 
 @contextlib.contextmanager
@@ -34,11 +41,13 @@ def notifying(health: Health) -> Iterator[None]:
     notifier = _Notifier(os.environ["NOTIFY_SOCKET"])
     ended = threading.Event()
     period_s = _watchdog_period_s()
+    _STARTED.clear()
 
     def watch() -> None:
         while not (health.ready() and notifier.send("READY=1")):
             if ended.wait(STARTING_PERIOD_S):
                 return
+        _STARTED.set()
         while not ended.wait(period_s):
             if health.live():
                 notifier.send("WATCHDOG=1")
@@ -51,7 +60,8 @@ def notifying(health: Health) -> Iterator[None]:
         finally:
             ended.set()
             thread.join()
-            notifier.send("STOPPING=1")
+            if counts_as_started():
+                notifier.send("STOPPING=1")
 
 
 def _watchdog_period_s() -> float | None:

@@ -19,7 +19,7 @@ import numpy as np
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
@@ -288,10 +288,12 @@ def _done(model: ServedModel) -> Future[ServedModel]:
 
 
 def _locate(address: str, state: Path | None) -> tuple[str, float]:
-    """The device's address and its scenario's deadline.  Raises PeerLost if there is no address and no system runs."""
+    """The device's address and its scenario's deadline.  Without an address, it raises PeerLost and InvalidConfig."""
     if address:
         return address, DEADLINE_S
     running = find_running(state_path(state))
+    if "device" not in running.addresses:
+        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
     return running.addresses["device"], running.deadline_s
 
 

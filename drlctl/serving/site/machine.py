@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
-from drlctl.runtime.files import read_json, write_atomically, write_json
+from drlctl.runtime.files import locked, read_json, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, change_allowed, has_key, make_keys
 from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
@@ -116,6 +116,11 @@ def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
 
     Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
     """
+    with locked(folder / ".joining.lock"):
+        return _join_unless_member(folder, token, name, host)
+
+
+def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
     hosts = [host] if host else token.hosts
     known = read_machine(folder)
     if known is None:

@@ -54,7 +54,7 @@ class Registry:
     def refusal(self, sender: Holder, message: Message) -> str:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
         if sender.roles == ("invited",):
-            return "this key may only ask to join"
+            return REMOVED if sender.key in self._members.removed else "this key may only ask to join"
         claimed = message.tier if isinstance(message, NodeReport) else "device" if isinstance(message, DeviceReport | Observation) else None
         tier = self._tiers.get(sender.key, claimed)
         return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from drlctl.agents.learned.bundle import Bundle, load_bundle
-from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, read_allowed
@@ -19,19 +19,19 @@ from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import Process
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of
+from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
 from drlctl.serving.http_server import parse_host_port
 from drlctl.serving.site.certificate import ensure_certificate
 from drlctl.serving.site.folder import NODE_NAME
 from drlctl.serving.site.machine import Machine, NodeOptions, own_key, read_machine, save_machine
-from drlctl.serving.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members
+from drlctl.serving.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.serving.site.tokens import MAX_HOSTS, Token, encode_token
 from drlctl.system.monitor import until_stopped
 from drlctl.system.restarts import Restarter
 from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.site.joined_node import everywhere, node_config, scenario_of
-from drlctl.workflows.site.services import controller_unit, node_unit
+from drlctl.workflows.site.services import Unit
 
 CONTROLLER_PORT, PAGE_PORT = 7003, 7103
 NODE_START_S = 600.0
@@ -78,15 +78,17 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
     ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
 
 
-def prepare_node(folder: Path, name: str, tier: Tier, options: NodeOptions) -> Machine | None:
-    """Make the node beside the controller a member.  None if it was removed.  Raises InvalidConfig."""
+def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions) -> Machine | None:
+    """Make the node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
     key = own_key(folder / NODE_NAME).public
     controller_key = Keyring(folder / "keys").own.public
     known = read_machine(folder / NODE_NAME)
     with changing_members(folder) as members:
         if key in members.removed:
             return None
-        member = members.machine(key) or members.add(name, key, tier)
+        member = members.machine(key) or members.add(name, key, tier or "edge")
+        if tier not in (None, member.tier):
+            raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start anew, remove {folder}")
         machine = Machine(
             controller_key=controller_key,
             controller_host=host_of(from_this_host(members.listen)),
@@ -113,6 +115,19 @@ def page_address(members: Members) -> str:
     return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
 
+def edge_address(folder: Path, name: str) -> str:
+    """The address at which other machines reach the site's edge of this name.  Raises InvalidConfig and InvalidInput."""
+    members = read_members(folder)
+    addresses = {
+        one.name: tcp_address((one.place.hosts or public_hosts(members))[0], one.place.port, one.key)
+        for one in members.machines
+        if one.tier == "edge" and one.place is not None
+    }
+    if name not in addresses:
+        raise InvalidInput(unknown_name("edge", name, list(addresses)))
+    return addresses[name]
+
+
 def new_token(folder: Path, tier: Tier, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
     """A token, and the controller's record of it.  Raises InvalidConfig."""
     seed = new_seed()
@@ -123,9 +138,8 @@ def new_token(folder: Path, tier: Tier, valid_s: float, max_uses: int = 1) -> tu
     return encode_token(Token(tier, controller, public_hosts(members), port_of(members.listen), seed)), invitation
 
 
-def run_first_machine(folder: Path, on_ready: Callable[[], None], *, has_node: bool) -> None:
+def run_first_machine(units: Sequence[Unit], on_ready: Callable[[], None]) -> None:
     """Run the controller and the node until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start."""
-    units = [controller_unit(folder), *([node_unit(folder / NODE_NAME)] if has_node else [])]
     with contextlib.ExitStack() as stack:
         restarters = []
         for unit in units:

@@ -26,7 +26,7 @@ from drlctl.serving.node import serve
 from drlctl.serving.site.certificate import ensure_certificate
 from drlctl.serving.site.follower import Follower
 from drlctl.serving.site.machine import Machine, own_key
-from drlctl.serving.systemd import is_supervised
+from drlctl.serving.systemd import counts_as_started
 from drlctl.system.cluster import in_scenario
 from drlctl.system.state import STATE_NAME, RunningState, remove_state, start_s, write_state
 
@@ -56,8 +56,9 @@ def scenario_of(settings: Sequence[str]) -> Scenario:
 
 
 def everywhere(port: int) -> str:
-    """The address for this port on all interfaces."""
-    return tcp_address("::" if has_only_ipv6() else "0.0.0.0", port)  # noqa: S104  # it has keys
+    """The address for this port on all interfaces, with IPv6 if other machines need that."""
+    has_ipv6 = has_only_ipv6() or any(":" in host for host in hosts_for_others())
+    return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
 
 
 def node_config(folder: Path, machine: Machine) -> NodeConfig:
@@ -131,7 +132,7 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
             if not is_outdated:
                 raise
             code = 0
-    if is_outdated and not is_supervised():  # systemd starts it again itself
+    if is_outdated and not counts_as_started():  # otherwise systemd starts it again, so that its watchdog waits for the models
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code
 

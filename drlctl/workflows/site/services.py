@@ -6,6 +6,7 @@ import getpass
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
@@ -83,15 +84,27 @@ def install(units: Sequence[Unit]) -> None:
     _as_root("systemctl", "daemon-reload")
     for unit in units:
         _as_root("systemctl", "enable", "--quiet", unit.file_name)
-        _as_root("systemctl", "restart", unit.file_name, advice=f"; `journalctl -u {unit.file_name}` has its log")
+        _restart(unit.file_name)
 
 
-def _as_root(*command: str, text: str = "", advice: str = "") -> None:
+def _restart(name: str) -> None:
+    """If the unit does not start, show its log, which has the reason."""
+    began_s = time.time()
+    try:
+        _as_root("systemctl", "restart", "--quiet", name)
+    except SystemFailure as exc:
+        _as_root("journalctl", "--no-pager", "--output=cat", "--lines=20", f"--since=@{began_s:.3f}", f"--unit={name}")
+        raise SystemFailure(
+            f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo systemctl disable --now {name}`"
+        ) from exc
+
+
+def _as_root(*command: str, text: str = "") -> None:
     command = command if user_id() == 0 else ("sudo", *command)
     try:
         subprocess.run(command, input=text, text=True, check=True)
     except (OSError, subprocess.CalledProcessError) as exc:
-        raise SystemFailure(f"`{shlex.join(command)}` has failed{advice}") from exc
+        raise SystemFailure(f"`{shlex.join(command)}` has failed") from exc
 
 
 def _words(words: Sequence[object]) -> str:

@@ -49,7 +49,11 @@ def check_exists(path: Path) -> None:
 def detect(path: Path) -> str:
     """The file format of the data set in a directory.  Raises InvalidDataset unless there is exactly one."""
     formats = [name for name, (matches, _) in FORMATS.items() if matches(path)]
-    if len(formats) != 1:
-        found = f"more than one data set ({', '.join(formats)})" if formats else f"no data set in a format out of {', '.join(FORMATS)}"
-        raise InvalidDataset(f"{path} has {found}")
+    if not formats:
+        raise InvalidDataset(
+            f"{path} has no data set in a format out of {', '.join(FORMATS)}. Pictures with labels need a subfolder for each class;"
+            " `drlctl models add` takes those without as --unlabelled FOLDER"
+        )
+    if len(formats) > 1:
+        raise InvalidDataset(f"{path} has more than one data set ({', '.join(formats)})")
     return formats[0]

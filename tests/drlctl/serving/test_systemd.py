@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from drlctl.serving.systemd import _watchdog_period_s, notifying
+from drlctl.serving.systemd import counts_as_started, _watchdog_period_s, notifying
 from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
@@ -39,11 +39,12 @@ def test_notifications_follow_the_health(systemd: socket.socket) -> None:
     health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(answers, False)))
     with notifying(health):
         until(lambda: health.ready.call_count > 2)
-    assert systemd.recv(64) == b"STOPPING=1"
+    assert not counts_as_started()
     health.ready.return_value = True
     with notifying(health):
         until(lambda: health.live.call_count > 6)
     assert [systemd.recv(64) for _ in range(4)] == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1", b"STOPPING=1"]
+    assert counts_as_started()
 
 
 @pytest.mark.parametrize(("variable", "value"), [("WATCHDOG_USEC", "0"), ("WATCHDOG_USEC", "soon"), ("WATCHDOG_PID", "0")])

@@ -16,10 +16,10 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, allow, read_allowed, re
 from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, NodeReport, Place, Refused, ReleaseView, StatusQuery, Tier
 from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
 from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
-from drlctl.serving.site.registry import Registry
+from drlctl.serving.site.registry import REMOVED, Registry
 from drlctl.serving.site.tokens import Token, decode_token, encode_token, to_sign
-from drlctl.workflows.site.founding import new_token, prepare_node, prepare_site
-from drlctl.workflows.site.joined_node import node_config, pages_of
+from drlctl.workflows.site.founding import edge_address, new_token, prepare_node, prepare_site
+from drlctl.workflows.site.joined_node import everywhere, node_config, pages_of
 
 TOKEN = Token("device", bytes(range(32)), ("10.0.0.1", "fd00::1"), 7003, bytes(32))
 
@@ -260,3 +260,40 @@ def test_a_key_speaks_only_for_its_tier_and_a_token_not_at_all(site: Site) -> No
     assert site.registry.refusal(device, report) == ""
     assert site.registry.refusal(device, replace(report, tier="edge")) == "pi has joined as device, not as edge"
     assert site.registry.refusal(replace(device, roles=("invited",)), StatusQuery(request_id=0)) == "this key may only ask to join"
+
+
+def test_a_removed_machine_hears_why_it_gets_no_status(site: Site) -> None:
+    site.start("pi", "device")
+    with changing_members(site.folder) as members:
+        members.remove("pi")
+    site.registry.changes()
+    assert site.registry.refusal(Holder(name="pi", key=site.keys["pi"].public, roles=("invited",)), StatusQuery(request_id=0)) == REMOVED
+
+
+def test_edges_are_found_by_name_as_other_machines_reach_them(site: Site) -> None:
+    site.start("hall", "edge", "", Place(port=7000))
+    site.start("yard", "edge", "10.0.0.5", Place(port=7001))
+    site.start("big", "cloud", "10.0.0.6", Place(port=7000))
+    site.registry.changes()
+    assert edge_address(site.folder, "hall") == f"tcp://{site.keys['hall'].public}@hub:7000"
+    assert edge_address(site.folder, "yard") == f"tcp://{site.keys['yard'].public}@10.0.0.5:7001"
+    with pytest.raises(InvalidInput, match="unknown edge 'big'"):
+        edge_address(site.folder, "big")
+
+
+def test_the_first_machine_keeps_its_tier(site: Site) -> None:
+    prepare_node(site.folder, "big", "cloud", NodeOptions())
+    again = prepare_node(site.folder, "big", None, NodeOptions())
+    assert again is not None
+    assert again.membership.tier == "cloud"
+    with pytest.raises(InvalidConfig, match="cannot become its edge"):
+        prepare_node(site.folder, "big", "edge", NodeOptions())
+
+
+@pytest.mark.parametrize(("host", "listen"), [("10.0.0.5", "tcp://0.0.0.0:7000"), ("fd00::5", "tcp://[::]:7000")])
+def test_a_host_without_a_default_route_listens_on_the_address_that_it_tells(
+    monkeypatch: pytest.MonkeyPatch, host: str, listen: str
+) -> None:
+    monkeypatch.setattr("drlctl.workflows.site.joined_node.has_only_ipv6", lambda: False)
+    monkeypatch.setattr("drlctl.workflows.site.joined_node.hosts_for_others", lambda: [host])
+    assert everywhere(7000) == listen
