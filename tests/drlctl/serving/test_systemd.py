@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from drlctl.serving.systemd import counts_as_started, _watchdog_period_s, notifying
+from drlctl.serving.systemd import _watchdog_period_s, counts_as_started, notifying
 from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
