@@ -201,7 +201,7 @@ def test_the_first_node_is_a_member_with_the_settings_of_the_site(site: Site) ->
     prepare_site(site.folder, settings=["topology.edge.cores=3", "workload.max_similarity=0.5"])
     prepare_node(site.folder, "box", "edge", NodeOptions(listen="tcp://0.0.0.0:7100"))
     prepare_site(site.folder)
-    machine = prepare_node(site.folder, "other", "device", NodeOptions())
+    machine = prepare_node(site.folder, "other", None, NodeOptions())
     assert machine is not None
     config = node_config(site.folder / "node", machine)
     assert (config.name, config.tier, config.listen) == ("box", "edge", "tcp://0.0.0.0:7100")
