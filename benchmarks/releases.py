@@ -48,7 +48,7 @@ KILLED = ("controller", "cloud", "edge", "other")
 SPLIT = "fp32 x0 d1-e2"
 """The decision for a quarter of the second device's requests.  They show a mix of versions, but fail while a tier is away."""
 EXACT, LOSSY = 1e-4, 0.15
-"""Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise.  Two versions differ by about 1."""
+"""Largest error of an output, relative to the largest output: with fp32 and no codec, and otherwise."""
 
 
 class Version:
