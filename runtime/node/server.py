@@ -45,7 +45,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 class ServerMachine:
     """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service.
 
-    `controller`: the address of the one whose releases it follows; empty for none.
+    `controller`: the address of the one whose releases it follows; empty for none. `moved_to` as in Service.
     """
 
     def __init__(
@@ -54,10 +54,11 @@ class ServerMachine:
         handover: HandoverConfig | None = None,
         trusts: Callable[[str], bool] = lambda address: False,
         controller: str = "",
+        moved_to: str | None = None,
     ) -> None:
         self.node = node
         self._handover = handover
-        self._service = Service(node, trusts)
+        self._service = Service(node, trusts, moved_to)
         self._controller = controller.encode()
         self._is_open = False
         """Whether there is a connection to the controller."""

@@ -26,7 +26,7 @@ from drlctl.runtime.messages import (
     TakeOver,
 )
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
+from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, KeepMove, ModelCopied, Note, Send
 from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -35,9 +35,12 @@ MAX_NAMED = 20
 
 
 class Service:
-    """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address."""
+    """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address.
 
-    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool]) -> None:
+    `moved_to`: as in Offer, from before a restart.
+    """
+
+    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool], moved_to: str | None = None) -> None:
         self._node = node
         self._trusts = trusts
         self._devices: dict[bytes, tuple[str, float]] = {}
@@ -45,7 +48,7 @@ class Service:
         self._copy: TakenOver | None = None
         """How far the latest TakeOver is."""
         self._loads: list[Segment] = []
-        self.moved_to: str | None = None
+        self.moved_to = moved_to
 
     def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:
         """Answer a device, an operator or another edge."""
@@ -70,6 +73,7 @@ class Service:
         out: list[Instruction] = []
         if query.target != self.moved_to:
             self.moved_to = query.target
+            out.append(KeepMove(target=query.target))
             out.append(Note(text="the service has moved", details={"to": query.target}))
             out += [Send(target="down", peer=device, message=self._offer(0, at_s)) for device in names]
         left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names.values())[:MAX_NAMED])
@@ -97,9 +101,11 @@ class Service:
 
     def _take_over(self, peer: bytes, query: TakeOver) -> list[Instruction]:
         if self._copy is not None and self._copy.request_id == query.request_id:
+            before = self.moved_to
             if self._copy.phase == "loading":
                 self._copy = self._after_loading(self._copy)
-            return [Send(target="down", peer=peer, message=self._copy)]
+            kept = [KeepMove(target=None)] if self.moved_to != before else []
+            return [*kept, Send(target="down", peer=peer, message=self._copy)]
         error = ""
         if self._copy is not None and self._copy.phase == "copying":
             error = "it is copying a service already; try again later"

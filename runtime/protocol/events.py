@@ -411,6 +411,13 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """None: the node has none any more."""
 
 
+class KeepMove(msgspec.Struct, frozen=True, kw_only=True):
+    """Keep for the edge's next start where its service is. Only an edge with a controller does so."""
+
+    target: str | None
+    """As `moved_to` in Offer."""
+
+
 class DropModel(msgspec.Struct, frozen=True, kw_only=True):
     """Free the memory of a version of a model. `key` as in HostedModel."""
 
@@ -475,6 +482,7 @@ Instruction = (
     | LoadRelease
     | CancelLoad
     | KeepRelease
+    | KeepMove
     | DropModel
     | Connect
     | CopyService

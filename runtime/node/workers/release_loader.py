@@ -1,5 +1,7 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
+An edge also keeps where its service has moved. The new edge has the same release, so a move survives the restart of both.
+
 A node with keys takes models only from a release that it has signed itself, or a trainer. Without such a signature, the release's
 bundle needs one of its own.
 """
@@ -12,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from typing import Any
 
 import msgspec
 
@@ -24,10 +27,11 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
+from drlctl.runtime.messages.edges import Address
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
-from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.events import KeepMove, KeepRelease, LoadRelease, ReleaseLoaded
 from drlctl.runtime.protocol.policy import PolicyStore
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
@@ -37,8 +41,10 @@ log = logging.getLogger(__name__)
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 
+Job = LoadRelease | KeepRelease | KeepMove
 
-class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
+
+class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     """Performs instructions about releases. It adds the engines of new versions to the provision.
 
     `policies`: None in a process that runs no policies. The node sets the time of the events.
@@ -58,9 +64,9 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
         place, key = split_address(config.controller)
-        self._name = f"{config.name} release of {key or place}"  # a controller's key stays when its address changes
+        self._controller_name = key or place  # a controller's key stays when its address changes
 
-    def submit(self, job: LoadRelease | KeepRelease) -> None:
+    def submit(self, job: Job) -> None:
         """Queue a job."""
         if isinstance(job, LoadRelease):
             self._cancelled.clear()
@@ -82,12 +88,17 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
         """
         if not self._config.controller:
             return None
-        if (ref := self._kept()) is not None:
+        if (ref := self._recall("release", ReleaseRef)) is not None:
             if not (loaded := self._attempt(ref, None)).error:
                 self._keep(ref)
                 return loaded
             log.warning("release %d of the last start is not used: %s", ref.number, loaded.error)
         return self._wait_for_release() if self._config.takes_released_models else None
+
+    def moved_to(self) -> str | None:
+        """The target of the last KeepMove before this start."""
+        target: str | None = self._recall("move", Address) if self._config.controller else None
+        return target
 
     def _wait_for_release(self) -> ReleaseLoaded:
         error = logged = ""
@@ -119,9 +130,13 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
                     raise NotAllowed(text)
         raise PeerLost(f"{session.address} does not answer; does this node's key have the role peer there?")
 
-    def _perform_job(self, job: LoadRelease | KeepRelease) -> ReleaseLoaded | None:
+    def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, KeepRelease):
             self._keep(job.ref)
+            return None
+        if isinstance(job, KeepMove):
+            if self._config.controller:
+                self._remember("move", job.target)
             return None
         try:
             with StoppableSession(self._context, self._config.controller, self._cancelled) as session:
@@ -190,20 +205,29 @@ class ReleaseLoader(JobThread[LoadRelease | KeepRelease, ReleaseLoaded]):
     # ------------------------------------------------------------ the next start
 
     def _keep(self, ref: ReleaseRef | None) -> None:
-        data = msgspec.json.encode(ref)
+        self._store.hold("kept", self._hashes.get(ref, ()) if ref is not None else ())
+        self._remember("release", ref)
+
+    def _remember(self, what: str, value: object) -> None:
+        data = msgspec.json.encode(value)
         digest = sha256(data).hexdigest()
-        self._store.hold("kept", [digest, *(self._hashes.get(ref, ()) if ref is not None else ())])
+        self._store.hold(what, [digest])
         try:
             if self._store.read(digest) is None:
                 self._store.keep(digest, data)
         except NotStored as exc:
-            log.warning("the release in use is not kept for the next start: %s", exc)
+            log.warning("the %s is not kept for the next start: %s", what, exc)
         else:
-            self._store.set_name(self._name, digest)
+            self._store.set_name(self._name_of(what), digest)
 
-    def _kept(self) -> ReleaseRef | None:
-        if (digest := self._store.named(self._name)) and (data := self._store.read(digest)) is not None:
-            with suppress(msgspec.MsgspecError):  # another version of drlctl has written it
-                ref: ReleaseRef | None = msgspec.json.decode(data, type=ReleaseRef | None)
-                return ref
+    def _recall(self, what: str, kind: Any) -> Any:
+        """The value of this type that was remembered; None if there is none."""
+        if (digest := self._store.named(self._name_of(what))) and (data := self._store.read(digest)) is not None:
+            with suppress(msgspec.MsgspecError):  # it is None, or another version of drlctl has written it
+                value = msgspec.json.decode(data, type=kind)
+                self._store.hold(what, [digest])
+                return value
         return None
+
+    def _name_of(self, what: str) -> str:
+        return f"{self._config.name} {what} of {self._controller_name}"

@@ -15,10 +15,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from drlctl.agents.learned.bundle import Bundle
+from drlctl.agents.learned.bundle import Bundle, save_bundle
 from drlctl.fronts.http.front import HttpFront
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.artifacts.release import is_signed_by
+from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
 from drlctl.runtime.errors import InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import ReleaseRef
@@ -31,15 +32,19 @@ from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.node.provision import provide
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
+from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.controller.release_source import ReleaseSource
 from drlctl.serving.device_policy import DeviceBundles
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.node_metrics import NodeHealth
 from drlctl.serving.site.releases import NUM_KEPT, ReleaseFolder, publish
 from drlctl.system.client import Client
+from drlctl.system.move import move
 from drlctl.workflows.generalist import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
+from tests.drlctl.serving.world import rule_bundle
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 pytestmark = pytest.mark.slow
@@ -75,9 +80,9 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
 
 
 @contextlib.contextmanager
-def joined(site: Path, tier: str, controller: str, upstream: str = "") -> Iterator[NodeLoop]:
+def joined(site: Path, tier: str, controller: str, upstream: str = "", name: str = "") -> Iterator[NodeLoop]:
     config = NodeConfig(
-        name=tier, tier=tier, keys=str(site / "keys"), controller=controller, upstream=upstream, store_dir=str(site.parent / tier)
+        name=name or tier, tier=tier, keys=str(site / "keys"), controller=controller, upstream=upstream, store_dir=str(site.parent / tier)
     )
     with NodeLoop(config, policies=DeviceBundles(keys=site / "keys")) as node:
         thread = threading.Thread(target=node.run)
@@ -166,6 +171,36 @@ def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_agai
             path.write_bytes(b"damaged")
         assert error() == ""
         assert "its own version" in error(model_dirs=(str(versions[1].folder),))
+
+
+@pytest.mark.live
+def test_a_move_between_edges_of_a_site_fetches_nothing_and_survives_a_restart(site: Path) -> None:
+    with (
+        daemon(f"--site={site}") as controller,
+        Context(str(site / "keys")) as context,
+        joined(site, "edge", controller.address, name="yard") as yard,
+    ):
+        with joined(site, "edge", controller.address) as hall:
+            assert move(context, hall.address, yard.address, 1.0, lambda *_: None).fetched_bytes == 0
+            store = ArtifactStore(site.parent / "edge", 0)
+            until(lambda: bool(store.named(f"edge move of {Keyring(site / 'keys').own.public}")))
+        with joined(site, "edge", controller.address) as hall, Session(context, hall.address) as session:
+            assert session.status().moved_to == yard.address
+
+
+def test_a_learners_bundle_becomes_a_signed_release_with_the_present_models(site: Path) -> None:
+    folder, keys, learning = ReleaseFolder(site), site / "keys", site.parent / "learning"
+    models = folder.read(1).release.models
+    with folder.writing():
+        folder.order(folder.add("operator", models, rule_bundle(), Keyring(keys).own).release.number, "direct")
+    make_keys(site.parent / "learner")
+    learner = Keyring(site.parent / "learner").own
+    allow(keys, "learner", learner.public, ("learner",), "congested")
+    save_bundle(rule_bundle(made_at="2021"), learning / "candidate", learner)
+    with contextlib.closing(ReleaseSource(None, site, learning, keys)) as source:
+        release, file = source.learned(source.first).loaded.stored
+    assert (release.number, release.author, release.models) == (3, "learner", models)
+    assert is_signed_by(folder.store.read(file.sha256), {Keyring(keys).own.public})
 
 
 def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site: Path, versions: tuple[Built, Built]) -> None:
