@@ -101,6 +101,21 @@ def serve_socket(port: int) -> None:
     socketserver.ThreadingTCPServer(("127.0.0.1", port), Handler).serve_forever()
 
 
+def serve_uvicorn(port: int) -> None:
+    """The same over HTTP: the body is the file, and the answer the logits."""
+    import uvicorn
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        parts = [await receive()]
+        while parts[-1].get("more_body"):
+            parts.append(await receive())
+        logits = await asyncio.to_thread(predictor(), b"".join(part["body"] for part in parts))
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % logits.nbytes)]})
+        await send({"type": "http.response.body", "body": logits.tobytes()})
+
+    uvicorn.run(app, port=port, lifespan="off", log_level="error")
+
+
 def serve_mlserver(port: int) -> None:
     import mlserver
     import uvloop
@@ -162,7 +177,7 @@ def by_grpc(port: int) -> Call:
 
 
 def _poster(port: int, path: str) -> Callable[[bytes, dict[str, str]], np.ndarray]:
-    """Both HTTP servers end their answers with the 1,000 logits."""
+    """All HTTP servers end their answers with the 1,000 logits."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
 
     def post(body: bytes, headers: dict[str, str]) -> np.ndarray:
@@ -174,6 +189,11 @@ def _poster(port: int, path: str) -> Callable[[bytes, dict[str, str]], np.ndarra
         return np.frombuffer(answer[-4000:], np.float32)
 
     return post
+
+
+def by_body(port: int) -> Call:
+    post = _poster(port, "/")
+    return lambda content: post(content, {})
 
 
 def by_form(port: int) -> Call:
@@ -209,6 +229,7 @@ def by_client(port: int, on_edge: bool = False) -> Call:
 CALLERS: dict[str, Callable[[int], Call]] = {
     "onnxruntime": lambda _: predictor(),
     "socket": by_socket,
+    "uvicorn": by_body,
     "drlctl": by_client,
     "drlctl-http": by_binary_tensors,
     "drlctl-edge": lambda port: by_client(port, on_edge=True),

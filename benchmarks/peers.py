@@ -10,6 +10,7 @@ A request is the same in every row: the content of a file goes in, and the logit
 
     onnxruntime    in the application's process, with one thread for each caller
     socket         the limit for any server: a file on a bare socket, without protocol, checks, queue or deadline
+    uvicorn        the limit for a server in Python with HTTP: the same with uvicorn
     drlctl         `drlctl.Client`, and a device node
     drlctl-http    the Open Inference Protocol with binary tensors, and a device node
     drlctl-edge    the device passes the file to an edge node on the same cores
@@ -150,7 +151,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement of throughput")
     given = parser.parse_args()
-    pythons = dict.fromkeys(("onnxruntime", "socket", *given.only), sys.executable) | {peer: getattr(given, peer) for peer in PEERS}
+    pythons = dict.fromkeys(("onnxruntime", "socket", "uvicorn", *given.only), sys.executable) | {peer: getattr(given, peer) for peer in PEERS}
     with ExitStack() as stack:
         os.environ["DRLCTL_MODELS"] = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"), BENCH_MODEL=str(given.model), BENCH_PICTURES=str(given.pictures))
