@@ -110,9 +110,19 @@ class Candidate:
             return
         self._counted_at_s[name] = at_s
         is_own = not self.is_learners or (ended.decided_by == "policy" and origin.digest == self.deployed.loaded.digest)
+        if not self.is_learners and ended.status == "ok":
+            cost -= self._unavoidable_cost(origin)
         self.trial.reported(name, origin.turn, cost, has_failed=ended.status != "ok", is_of_candidate=is_own)
         if self.trial.is_shadowing(name) and origin.reason in ("policy", "drift") and ended.decision is not None:
             self._shadow(self.trial, device_id, name, origin.observation, ended.decision)
+
+    def _unavoidable_cost(self, origin: DecisionOrigin) -> float:
+        """The cost of the wrong answers that a version gives at its best.
+
+        Two versions may have been tested on different examples.  And a large constant would hide that one of them is much slower.
+        """
+        own = (self.deployed if origin.digest == self.deployed.loaded.digest else self._present).loaded.cost_model
+        return self._present.loaded.cost_model.objective.error * min(own.expected_error) if origin.observation.model == own.model else 0.0
 
     def _shadow(self, trial: Trial, device_id: str, name: str, observation: Observation, given: Decision) -> None:
         """Price both decisions with the best predictions at hand: those of the present cost model with the measured speeds."""

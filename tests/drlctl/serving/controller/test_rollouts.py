@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
@@ -13,7 +14,7 @@ from drlctl.serving.controller.supervisor import Sender, Supervisor
 from drlctl.serving.controller.trial import TrialState
 from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.site.releases import RolloutState
-from tests.drlctl.serving.world import device_of, released, rule_bundle
+from tests.drlctl.serving.world import device_of, released, rule_bundle, true_model
 
 
 def version(name: str) -> LoadedPolicy:
@@ -121,3 +122,22 @@ def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: f
         world.run(2.5)
     assert f"is {result}" in supervisor.view.news
     assert supervisor.loaded is (new if result == "accepted" else old)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("old_error", "joules", "result"), [(0.0, 0.0, "accepted"), (0.5, 3.0, "rolled back")])
+def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(old_error: float, joules: float, result: str) -> None:
+    def erring(name: str, error: float) -> LoadedPolicy:
+        model = true_model()
+        model = replace(model, expected_error=(error,) * len(model.expected_error), objective=replace(model.objective, error=20.0))
+        return released(rule_bundle(model, made_at=name), version=name)
+
+    new = erring("new", 0.5)
+    supervisor = started(erring("old", old_error))
+    world = device_of(supervisor, b"first")
+    world.hidden_joules = lambda origin: joules * (origin.digest == new.digest)
+    supervisor.offer(new)
+    while supervisor.is_testing:
+        assert world.now_s < 200
+        world.run(2.5)
+    assert f"is {result}" in supervisor.view.news
