@@ -151,7 +151,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement of throughput")
     given = parser.parse_args()
-    pythons = dict.fromkeys(("onnxruntime", "socket", "uvicorn", *given.only), sys.executable) | {peer: getattr(given, peer) for peer in PEERS}
+    pythons = dict.fromkeys(("onnxruntime", "socket", "uvicorn", *given.only), sys.executable) | {
+        peer: getattr(given, peer) for peer in PEERS
+    }
     with ExitStack() as stack:
         os.environ["DRLCTL_MODELS"] = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"), BENCH_MODEL=str(given.model), BENCH_PICTURES=str(given.pictures))

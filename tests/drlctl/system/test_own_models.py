@@ -105,11 +105,13 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
         report = session.status()
         models = client._submitter._models
-        models[""] = models[""]._replace(manifest=before)  # as if the client had not noticed a restart of the device
-        with pytest.raises(RequestFailed) as refused:
-            client.infer(INPUTS[:1], deadline_s=30.0)
-        assert refused.value.answer.outcome.status == "bad_input"
-        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["bad_input"]
+        stale = models[""]._replace(manifest=before)  # as if the client had not noticed a restart of the device
+        models[""] = stale
+        repeated = client.infer(INPUTS[:1], deadline_s=30.0)
+        assert (repeated.answer, repeated.version) == ("red", after.version)
+        models[""] = stale
+        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
+        assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
     difference = f"has version {before.version} of net, expected {after.version}; copy"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
     with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):
