@@ -33,7 +33,8 @@ def test_int8_is_within_one_point_of_fp32(tmp_path: Path) -> None:
     from drlctl.runtime.models.spec.options import ModelOptions
 
     with tarfile.open(Path(os.environ["DRLCTL_DATA"]) / "images" / "grocery" / "grocery.tar") as archive:
-        archive.extractall(tmp_path / "grocery", filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters
+        archive.extractall(tmp_path / "grocery")
     spec = add_spec(f"{__name__}:lite0", ModelOptions(unlabelled=str(tmp_path / "grocery")))
     assert load_manifest(build_spec(spec, tmp_path)).variants["int8"].accuracy["test"][-1] >= 0.92
     found = run(spec, tmp_path / "grocery", cache=tmp_path)
