@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 import statistics
-import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -39,20 +39,22 @@ class Timing(NamedTuple):
     reference_s: float
 
 
-def measure_speed(engine: Engine, stopping: threading.Event) -> Speed:
-    """Run each variant in full, with one thread and with all.  Ends early once `stopping` is set.  Raises like `Engine.run`."""
+def measure_speed(engine: Engine, must_stop: Callable[[], bool]) -> Speed | None:
+    """Run each variant in full, with one thread and with all.  None once `must_stop` says so.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
-        single[variant] = alone[variant] = _slowdown(engine, variant, stopping)
-        if (threaded := engine.threaded(variant)) is not None:
-            alone[variant] = min(single[variant], _slowdown(threaded, variant, stopping))
+        single[variant] = alone[variant] = _slowdown(engine, variant, must_stop)
+        if not must_stop() and (threaded := engine.threaded(variant)) is not None:
+            alone[variant] = min(single[variant], _slowdown(threaded, variant, must_stop))
+        if must_stop():
+            return None
     full = manifest.full_variant
     is_on_cpu = engine.providers().get(full) == (CPU,)
     return Speed(tuple(alone.items()), decoding=single[full] if is_on_cpu else 1.0, speedup=min(single[full] / alone[full], MAX_SLOWDOWN))
 
 
-def _slowdown(engine: Engine, variant: str, stopping: threading.Event) -> float:
+def _slowdown(engine: Engine, variant: str, must_stop: Callable[[], bool]) -> float:
     manifest = engine.manifest
     whole = (variant, 0, manifest.num_stages, len(manifest.exit_ends) - 1)
     inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
@@ -64,7 +66,7 @@ def _slowdown(engine: Engine, variant: str, stopping: threading.Event) -> float:
 
     first_s = run_s()
     runs_s: list[float] = []
-    while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not stopping.is_set():
+    while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not must_stop():
         runs_s.append(run_s())
     return _bounded(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
 

@@ -39,7 +39,7 @@ class _Version:
 class _Measurement(NamedTuple):
     version: _Version
     speed: Speed | None
-    """None if the model failed."""
+    """None if the model failed, or the measurement was stopped."""
     began_at_s: float
     ended_at_s: float
 
@@ -110,18 +110,23 @@ class SpeedMeter:
                 return
 
     def _measure(self, version: _Version) -> _Measurement:
+        """A repeated measurement ends as soon as a request has run beside it, because each slows the other down."""
         began_at_s = time.perf_counter()
+        is_repeated = version.pause_s > 0
+
+        def must_stop() -> bool:
+            return self._thread.stopping.is_set() or (is_repeated and self._computed_at_s >= began_at_s)
+
         speed = None
         try:
-            speed = measure_speed(version.engine, self._thread.stopping)
+            speed = measure_speed(version.engine, must_stop)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
             log.debug("%s cannot be measured on random inputs: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
 
     def _take(self, measurement: _Measurement) -> None:
-        """A repeated measurement does not count if a request has run beside it."""
         version, speed, began_at_s, ended_at_s = measurement
-        if speed is not None and (not version.pause_s or self._computed_at_s < began_at_s):
+        if speed is not None:
             version.estimate.measured(speed)
         longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))
         version.pause_s = min(max(2 * version.pause_s, FIRST_PAUSE_S), longest_s)

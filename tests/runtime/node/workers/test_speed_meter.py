@@ -7,6 +7,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Speed
@@ -36,6 +38,25 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
 
         engines.clear()
         assert meter.speeds(later_s, may_repeat=True) == {}
+
+
+def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = Engine(digits_model)
+    done = threading.Semaphore(0)
+    runs: list[object] = []
+    with closing(SpeedMeter({"digits": engine}, done.release)) as meter:
+        meter.measure_all()
+        first = meter.speeds(time.perf_counter(), may_repeat=False)
+
+        def run_beside_a_request(*arguments: object) -> None:
+            runs.append(arguments)
+            meter.add(engine, "fp32", Timing(0.01, 0.01), Timing(0.0, 0.0), is_alone=False)
+
+        monkeypatch.setattr(Engine, "run", run_beside_a_request)
+        meter.speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
+        assert done.acquire(timeout=60)
+        assert len(runs) == 1
+        assert meter.speeds(time.perf_counter(), may_repeat=False) == first
 
 
 def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path) -> None:
