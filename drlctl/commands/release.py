@@ -43,7 +43,7 @@ def command(
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
-    from drlctl.runtime.models.build import ensure_model
+    from drlctl.runtime.models.build import ensure_trained_model
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.releases import publish, site_key
     from drlctl.workflows.releasing import policy_for
@@ -53,7 +53,7 @@ def command(
     if not models and bundle is None:
         print_releases(site, as_json)
         return
-    folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_model(name) for name in models or ()]
+    folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in models or ()]
     policy = load_bundle(bundle) if bundle is not None else policy_for(site, folders)
     if bundle is None and policy is not None:
         note("the generalist decides for this version; `drlctl train` makes a policy of its own")

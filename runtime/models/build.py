@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
@@ -36,6 +37,16 @@ def ensure_model(name: str, cache: Path | None = None, progress: Progress | None
 def ensure_models(names: Sequence[str], progress: Progress | None = None) -> tuple[Path, ...]:
     """The directories of several models, as for `ensure_model`."""
     return tuple(ensure_model(name, progress=progress) for name in names)
+
+
+def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
+    """As `ensure_model`, but it raises InvalidInput for a network of the zoo with random weights."""
+    if name in ZOO and not ZOO[name].dataset:
+        raise InvalidInput(
+            f"{name} comes with drlctl and has random weights, so its answers mean nothing; "
+            f"`drlctl models list` has the names of your own models, such as {name}.onnx"
+        )
+    return ensure_model(name, progress=progress)
 
 
 def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None) -> Path:

@@ -15,7 +15,7 @@ from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, read_allowed
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.models.build import ensure_models
+from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.node.launch import Process
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.ip_version import hosts_for_others
@@ -52,8 +52,8 @@ def first_release(folder: Path, models: Sequence[str], bundle: Path | None, prog
     models = models or ([trained.manifest.cost_model.model] if trained is not None else [])
     if not models:
         raise InvalidInput("a new site needs a model: give one of `drlctl models list`, such as `drlctl init digits-cnn`")
-    model_dirs = ensure_models(models, progress)
-    return list(model_dirs), trained or generalist_bundle(model_dirs[0])
+    model_dirs = [ensure_trained_model(name, progress) for name in models]
+    return model_dirs, trained or generalist_bundle(model_dirs[0])
 
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = (), settings: Sequence[str] | None = None) -> None:
