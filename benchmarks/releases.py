@@ -240,6 +240,7 @@ def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: r
 
 def roll_onto_full_disk(site: Site, new: Version) -> None:
     """The edge has only the files of its release, because it would remove others to make room."""
+    site.until(lambda status: is_settled(status) and len(status.nodes["edge"].release.held) == 1)  # an open file keeps its room
     folder = ReleaseFolder(site.site)
     stored = folder.read(folder.present())
     (model,) = stored.release.models
