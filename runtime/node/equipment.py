@@ -1,4 +1,4 @@
-"""What a live node gives its state machine at the start: models, release, policy, and whom it trusts."""
+"""The parts that a live node loads at its start: models, release, policy and trusted keys."""
 
 from __future__ import annotations
 

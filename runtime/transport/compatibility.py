@@ -1,4 +1,4 @@
-"""How two versions of drlctl find out that they do not understand each other, and which is the older one.
+"""The check of protocol numbers between two processes.  It names the process that needs an upgrade.
 
 Versions with the same protocol number work together. Within one number, messages only grow, and a reader skips fields that it does
 not know. If it meets an unknown kind of message or an unknown value, it is therefore the older one.

@@ -1,4 +1,4 @@
-"""Which releases the nodes of all tiers hold, and whether a candidate can begin."""
+"""The controller's record of the releases that each node holds.  It tells when a candidate can begin."""
 
 from __future__ import annotations
 
