@@ -38,7 +38,7 @@ WEIGHTS_NAME = "weights.safetensors"
 SMALL_WEIGHTS_BYTES = 4 << 20
 """If a variant's weights are smaller than this, each of its segments has its own session."""
 LARGE_WEIGHTS_BYTES = 32 << 20
-"""If they are smaller than this, the whole network has its own session, beside those of the stages."""
+"""If a session would copy less than this of them, the whole network has its own session, beside those of the stages."""
 MIN_SIMILARITY = 1e-9
 """Of anything that leaves the device, so that a limit of 0 keeps everything on it."""
 
@@ -108,15 +108,24 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         """Reference seconds until each exit: its stages, its head, and the heads of earlier exits."""
         return [sum(self.stage_reference_s[:end]) + sum(self.head_reference_s[: exit + 1]) for exit, end in enumerate(exit_ends)]
 
-    def sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
-        """The segments for which a node creates sessions to compute stages [start, stop) and the head of `exit`, if any.
+    @property
+    def is_small(self) -> bool:
+        """Whether every segment can have a copy of its weights."""
+        return self.weights is None or self.weights.num_bytes < SMALL_WEIGHTS_BYTES
 
-        Each session has a copy of its weights, so it is one only if they are small. Else segments share one for each stage, which
-        takes 10 to 20 % more time (MobileNetV2 in eight stages).
+    def is_worth_a_session(self, start: int, stop: int, shared_bytes: int = 0) -> bool:
+        """Whether stages [start, stop) get a session of their own, which copies the weights except `shared_bytes` of them.
+
+        A chain of the stages' sessions takes 7 to 20 % more time (ResNet-18 and MobileNetV2 in eight stages).
         """
+        if stop - start < 2 or self.weights is None or self.is_small:
+            return True
         is_whole = stop - start == len(self.stage_reference_s)
-        limit_bytes = LARGE_WEIGHTS_BYTES if is_whole else SMALL_WEIGHTS_BYTES
-        if stop - start < 2 or self.weights is None or self.weights.num_bytes < limit_bytes:
+        return is_whole and self.weights.num_bytes - shared_bytes < LARGE_WEIGHTS_BYTES
+
+    def sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
+        """The segments whose sessions a node needs to compute stages [start, stop) and the head of `exit`, if any."""
+        if self.is_worth_a_session(start, stop):
             return [(start, stop, exit)]
         return [*((stage, stage + 1, None) for stage in range(start, stop - 1)), (stop - 1, stop, exit)]
 

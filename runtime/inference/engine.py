@@ -1,8 +1,8 @@
 """Computation of model segments with ONNX Runtime.
 
 Sessions are created when they are first needed, from files that match the manifest's hashes, and kept until they are unloaded. All
-threads share them. ONNX Runtime copies the weights into each session, so most segments run as a chain of their stages' sessions
-(`VariantInfo.sessions`).
+threads share them. A session takes time to load, and has a copy of all weights but those of convolutions. So most segments run as a
+chain of their stages' sessions (`VariantInfo.sessions`).
 
 A session has a fixed number of threads, and one with several is slower while the other cores are busy. So an engine computes with one
 thread, and may have a twin with several for requests that are alone. Measured with MobileNetV2 on two cores: two threads need 0.6 of
@@ -14,9 +14,10 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -34,6 +35,7 @@ from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import CPU, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
+from drlctl.runtime.inference.shared_weights import OptimisedGraph
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import spec_of
 
@@ -44,6 +46,14 @@ LARGE_FACTOR = 4
 """After a request with this many times the typical number of values, a session returns its spare memory."""
 THREADED_FROM_S = 3e-3
 """Variants with a shorter reference time always have one thread, because waking others would take much of the gain."""
+
+
+class _Weights(NamedTuple):
+    """The weights of a variant, while its sessions are created."""
+
+    values: dict[str, ort.OrtValue]
+    optimised: dict[bytes, OptimisedGraph] | None
+    """As in `Graph`."""
 
 
 class Engine:
@@ -61,7 +71,7 @@ class Engine:
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
         self.num_threads = 1
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
-        self._weights: dict[str, dict[str, ort.OrtValue]] = {}
+        self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
         self._sessions: WeakValueDictionary[tuple[str, int, int, int | None], _Runner] = WeakValueDictionary()
         """All sessions in memory. The runners keep them."""
@@ -152,13 +162,20 @@ class Engine:
             return self._runners[key]
 
     def _load(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
-        runners = []
-        for part in self._info(variant).sessions(start, stop, exit):
-            runner = self._sessions.get((variant, *part))
-            if runner is None:
-                runner = self._sessions[variant, *part] = self._open(variant, *part)
-            runners.append(runner)
-        return _Chain(runners) if len(runners) > 1 else runners[0]
+        info = self._info(variant)
+        runners = [self._session(variant, *part) for part in info.sessions(start, stop, exit)]
+        if len(runners) == 1:
+            return runners[0]
+        if info.is_worth_a_session(start, stop, sum(runner.session.shared_bytes for runner in runners)):
+            with suppress(MissingFile):  # a node that loads on demand has only the files of the stages
+                return self._session(variant, start, stop, exit)
+        return _Chain(runners)
+
+    def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
+        runner = self._sessions.get((variant, start, stop, exit))
+        if runner is None:
+            runner = self._sessions[variant, start, stop, exit] = self._open(variant, start, stop, exit)
+        return runner
 
     def _open(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
         info = self._info(variant)
@@ -188,15 +205,16 @@ class Engine:
         info = self._info(variant)
         name = f"{self.manifest.model}/{variant}"
         weights = {}
+        optimised = None
         if segment.weights:
-            values = self._shared_weights(variant, info)
+            values, optimised = self._read_weights(variant, info)
             if not values.keys() >= set(segment.weights):
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_trial_inputs, self.manifest, variant, start)
-        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads)
+        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads, optimised)
 
-    def _shared_weights(self, variant: str, info: VariantInfo) -> dict[str, ort.OrtValue]:
+    def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""
         if variant not in self._weights:
             data = self._read(info.weights) if info.weights is not None else b""
@@ -204,7 +222,8 @@ class Engine:
                 arrays = load_tensors(data) if data else {}
             except SafetensorError as exc:
                 raise UnknownModel(f"the weights of {self.manifest.model}/{variant} are not safetensors: {exc}; rebuild the model") from exc
-            self._weights[variant] = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in arrays.items()}
+            values = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in arrays.items()}
+            self._weights[variant] = _Weights(values, None if info.is_small else {})
         return self._weights[variant]
 
     def _info(self, variant: str) -> VariantInfo:

@@ -22,6 +22,7 @@ import psutil
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import memory_limit_bytes
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
+from drlctl.runtime.inference.shared_weights import OptimisedGraph, is_convolutional, num_bytes, optimise
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,8 @@ class Graph(NamedTuple):
     example: Callable[[], Sequence[np.ndarray]]
     """Makes inputs for a trial run."""
     num_threads: int = 1
+    optimised: dict[bytes, OptimisedGraph] | None = None
+    """A cache by `data`. With it, sessions on the CPU share the weights of convolutions (shared_weights.py)."""
 
 
 class MissingProvider(SystemFailure):
@@ -92,10 +95,13 @@ class ProviderSession:
     def _use(self, provider: str, session: ort.InferenceSession) -> None:
         self.session = session
         self.provider = provider
+        shared = session.shared.values() if isinstance(session, _SharingSession) else ()
+        self.shared_bytes = sum(map(num_bytes, shared))
+        """Size of the weights of which it has no copy."""
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1]:
-            self._graph = self._graph._replace(data=b"", weights={})  # no other session will be opened
+            self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened
 
     def _run_on_next(self, failed: ort.InferenceSession, feed: dict[str, np.ndarray], error: Exception) -> list[np.ndarray]:
         """The first provider that succeeds stays in use. If all fail, the input is the cause, and nothing changes."""
@@ -129,20 +135,9 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         raise MissingProvider(
             f"this installation of ONNX Runtime does not have it; install {kind.package}, and uninstall other onnxruntime packages"
         )
-    options = ort.SessionOptions()
-    options.intra_op_num_threads = graph.num_threads
-    options.inter_op_num_threads = 1
-    options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
-    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
-    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads would use a core after each run
-    _limit_shared_memory()
-    options.add_session_config_entry("session.use_env_allocators", "1")
-    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
-    if graph.weights:
-        options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     if name == CPU:
-        options.log_severity_level = FATAL  # errors are raised too, and warnings are about how the graph was exported
-        return ort.InferenceSession(graph.data, options, providers=[kind.full_name], enable_fallback=0)
+        return _open_on_cpu(graph)
+    options = _options(graph)
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     chosen = {kind.device_option: device} if device else {}
     if provider == "openvino:CPU":
@@ -157,6 +152,50 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         raise SystemFailure("it supports no operator of this graph")
     session.run(None, _trial_feed(session, graph))
     return session
+
+
+class _SharingSession(ort.InferenceSession):
+    """A session that keeps the weights of which it has no copy."""
+
+    def __init__(self, graph: Graph, optimised: OptimisedGraph) -> None:
+        options = _cpu_options(graph._replace(weights=optimised.weights))
+        options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
+        for name, value in optimised.shared.items():
+            options.add_initializer(name, value)
+        super().__init__(optimised.data, options, providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
+        self.shared = optimised.shared
+
+
+def _open_on_cpu(graph: Graph) -> ort.InferenceSession:
+    if graph.optimised is not None and is_convolutional(graph.weights):
+        try:
+            if graph.data not in graph.optimised:
+                graph.optimised[graph.data] = optimise(graph.data, _cpu_options(graph._replace(num_threads=1)))
+            return _SharingSession(graph, graph.optimised[graph.data])
+        except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            log.info("%s: its session has a copy of the weights, because they cannot be shared: %s", graph.name, exc)
+    return ort.InferenceSession(graph.data, _cpu_options(graph), providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
+
+
+def _cpu_options(graph: Graph) -> ort.SessionOptions:
+    options = _options(graph)
+    options.log_severity_level = FATAL  # errors are raised too, and warnings are about how the graph was exported
+    return options
+
+
+def _options(graph: Graph) -> ort.SessionOptions:
+    options = ort.SessionOptions()
+    options.intra_op_num_threads = graph.num_threads
+    options.inter_op_num_threads = 1
+    options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
+    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
+    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads would use a core after each run
+    _limit_shared_memory()
+    options.add_session_config_entry("session.use_env_allocators", "1")
+    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
+    if graph.weights:
+        options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
+    return options
 
 
 def rank_providers(graph: Graph) -> tuple[str, ...]:

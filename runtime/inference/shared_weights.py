@@ -1,0 +1,93 @@
+"""One copy of the weights of convolutions for all sessions of a process.
+
+ONNX Runtime rearranges these weights for the processor, and keeps the result in each session. So a graph is first optimised into a
+temporary file. Sessions then load that graph unchanged, and equal weights are the same memory: in a stage and the whole network, with
+one thread and with several, and in two versions of a model. Other weights are still copied, because their operators pack them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+import numpy as np
+import onnxruntime as ort
+
+MIN_BYTES = 1 << 16
+"""With fewer weights of convolutions in a graph, a copy costs less than the longer loading."""
+CACHE_LINE_BYTES = 64
+CONVOLUTIONS = ("Conv", "FusedConv")
+
+_IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], bytes], ort.OrtValue] = WeakValueDictionary()
+"""By shape and hash. The sessions keep them."""
+
+
+class OptimisedGraph(NamedTuple):
+    """A graph for this processor, with the weights that are not in its file."""
+
+    data: bytes
+    weights: dict[str, ort.OrtValue]
+    shared: dict[str, ort.OrtValue]
+    """Those of `weights` that a session can use without a copy."""
+
+
+def is_convolutional(weights: Mapping[str, ort.OrtValue]) -> bool:
+    """Whether most of these weights are float32 kernels, and enough to share them."""
+    kernels = [value for value in weights.values() if len(value.shape()) > 2 and value.data_type() == "tensor(float)"]
+    kernel_bytes = sum(map(num_bytes, kernels))
+    return kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values()))
+
+
+def num_bytes(value: ort.OrtValue) -> int:
+    """The size of a tensor."""
+    return int(value.numpy().nbytes)
+
+
+def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
+    """Optimise a graph as a session with these options would, which have its weights. It changes the options.
+
+    Raises OSError without room for temporary files, and the errors of ONNX Runtime.
+    """
+    import onnx  # 11 MB, which other nodes save
+
+    with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
+        graph_path = Path(folder, "graph.onnx")
+        weights_path = Path(folder, "weights")
+        options.optimized_model_filepath = str(graph_path)
+        options.add_session_config_entry("session.optimized_model_external_initializers_file_name", weights_path.name)
+        options.add_session_config_entry("session.disable_prepacking", "1")
+        ort.InferenceSession(data, options, providers=["CPUExecutionProvider"], enable_fallback=0)
+        optimised = graph_path.read_bytes()
+        graph = onnx.load_model_from_string(optimised).graph
+        kernels = {node.input[1] for node in graph.node if node.op_type in CONVOLUTIONS}
+        weights = {}
+        for tensor in graph.initializer:
+            if place := {entry.key: entry.value for entry in tensor.external_data}:
+                dtype = onnx.helper.tensor_dtype_to_np_dtype(tensor.data_type)
+                values = np.fromfile(weights_path, dtype, math.prod(tensor.dims), offset=int(place.get("offset", 0)))
+                weights[tensor.name] = values.reshape(tuple(tensor.dims))
+    shared = {name: _the_one_copy(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
+    others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
+    return OptimisedGraph(optimised, shared | others, shared)
+
+
+def _the_one_copy(array: np.ndarray) -> ort.OrtValue:
+    key = (array.shape, hashlib.sha256(array.data).digest())
+    value = _IN_MEMORY.get(key)
+    if value is None:
+        value = _IN_MEMORY[key] = ort.OrtValue.ortvalue_from_numpy(_aligned(array))
+    return value
+
+
+def _aligned(array: np.ndarray) -> np.ndarray:
+    """A copy that begins at a cache line, as ONNX Runtime's own would."""
+    room = np.empty(array.nbytes + CACHE_LINE_BYTES, np.uint8)
+    start = -room.ctypes.data % CACHE_LINE_BYTES
+    copy = room[start : start + array.nbytes].view(array.dtype).reshape(array.shape)
+    copy[...] = array
+    return copy
