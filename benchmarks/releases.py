@@ -240,13 +240,13 @@ def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: r
 
 def roll_onto_full_disk(site: Site, new: Version) -> None:
     """The edge has only the files of its release, because it would remove others to make room."""
-    site.until(lambda status: is_settled(status) and len(status.nodes["edge"].release.held) == 1)  # an open file keeps its room
+    site.until(lambda status: is_settled(status) and len(status.nodes["edge"].release.held) == 1)
     folder = ReleaseFolder(site.site)
-    stored = folder.read(folder.present())
-    (model,) = stored.release.models
-    needed = {file.sha256 for file in stored_files(folder.manifest(model))}
-    for path in (site.disk / "fetched").iterdir():
-        if path.name not in needed and path.stat().st_size > 8192:
+    release, release_file = folder.read(folder.present())
+    (model,) = release.models
+    needed = {file.sha256 for file in (release_file, model.manifest, *stored_files(folder.manifest(model)))}
+    for path in (site.disk / "fetched").glob("[0-9a-f]" * 64):
+        if path.name not in needed:
             path.unlink()
     filler = site.disk / "filler"
     filler.write_bytes(bytes(shutil.disk_usage(site.disk).free - 20_000))

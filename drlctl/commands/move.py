@@ -23,21 +23,21 @@ def command(
     TARGET fetches and loads the models of SOURCE, and copies its result cache.  Then the devices change over, while SOURCE finishes their
     requests.  The exit code is 1 if a device stays.  To undo a move, move back.
 
-    In a site, give both names, on the controller's host.  With addresses, your key needs the role operator on both edges, and each edge's
-    key the role edge on the other, and TARGET's on the devices.
+    In a site, give both names, on the controller's host.  The move is then a release, and lasts through restarts.
+    With addresses, your key needs the role operator on both edges, and each edge's key the role edge
+    on the other, and TARGET's on the devices.
     """
     from drlctl.runtime.transport.sockets import Context
     from drlctl.system.move import move
 
-    keys = ""
-    if "://" not in source + target:
+    if "://" in source + target:
+        with Context(insecure=insecure) as context:
+            moved = move(context, source, target, wait, note)
+    else:
         from drlctl.serving.site.folder import site_dir
-        from drlctl.workflows.site.founding import edge_address
+        from drlctl.workflows.site.moving import move_in_site
 
-        folder = site or site_dir()
-        source, target, keys = edge_address(folder, source), edge_address(folder, target), str(folder / "keys")
-    with Context(keys, insecure) as context:
-        moved = move(context, source, target, wait, note)
+        moved = move_in_site(site or site_dir(), source, target, wait, note)
     if as_json:
         print_json(moved)
     else:

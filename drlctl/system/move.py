@@ -34,9 +34,12 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
 
 
-def move(context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
+def move(
+    context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None], release: Callable[[], None] | None = None
+) -> Moved:
     """Move the service between the edges at two addresses. `wait_s`: longest wait for the devices. `tell` gets each step.
 
+    `release`: brings a release with the move into use. Without it the source is told directly, and forgets the move when it stops.
     Raises InvalidConfig if the target is unfit, PeerError if it cannot take over, PeerLost and NotAllowed. No device is redirected
     before the target is ready, and a move that was interrupted can be repeated.
     """
@@ -51,11 +54,14 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
         tell(f"{after.name} copies {', '.join(before.models)} and the cache of {before.name}")
         copied = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source))
         tell(f"{before.name} sends its devices to {after.name}")
-        first = left = old.ask(Redirect(request_id=next(ids), target=target), Redirected)[0]
+        first = left = old.ask(Redirect(request_id=next(ids), target=target if release is None else None), Redirected)[0]
+        if release is not None:
+            release()
+            left = old.ask(Redirect(request_id=next(ids), target=None), Redirected)[0]
         until_s = time.monotonic() + wait_s
         while left.num_devices and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            left = old.ask(Redirect(request_id=next(ids), target=target), Redirected)[0]
+            left = old.ask(Redirect(request_id=next(ids), target=None), Redirected)[0]
         rest = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
     return Moved(
         source=before.name,

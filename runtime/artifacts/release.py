@@ -1,4 +1,4 @@
-"""A release: a signed document that names versions of models and a policy, by the hashes of their files."""
+"""A release: a signed document that names versions of models and a policy by the hashes of their files, and the edges that have moved."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.keys.identity import OwnKey, is_signed
 from drlctl.runtime.messages.common import AtLeastOne, Name, Version
+from drlctl.runtime.messages.edges import Address
 from drlctl.runtime.messages.releases import Author, Digest
 
 _PURPOSE = b"drlctl release\n"
@@ -35,6 +36,16 @@ class ReleasedBundle(msgspec.Struct, frozen=True, kw_only=True):
     """Its manifest, its weights and its signature, which may be empty."""
 
 
+class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
+    """The edge `source` sends its devices to the edge `target`."""
+
+    source: Name
+    source_key: str
+    """Its public key, so that the move does not hold for a later machine of that name."""
+    target: Name
+    target_address: Address
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """What the nodes of a site run."""
 
@@ -43,6 +54,11 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     models: tuple[ReleasedModel, ...]
     """Empty if the nodes have models of their own."""
     bundle: ReleasedBundle
+    moves: tuple[ReleasedMove, ...] = ()
+
+    def moved_to(self, name: str, key: str) -> str | None:
+        """The address to which the edge with this name and public key sends its devices; None if it keeps them."""
+        return next((move.target_address for move in self.moves if (move.source, move.source_key) == (name, key)), None)
 
     @property
     def versions(self) -> dict[str, str]:
@@ -51,8 +67,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        """Its models with their versions, and its policy."""
-        return ", ".join([*(f"{one.model} {one.version}" for one in self.models), f"policy {self.bundle.digest[:12]}"])
+        """Its models with their versions, its policy, and its moves."""
+        models = [f"{one.model} {one.version}" for one in self.models]
+        moves = [f"{move.source} moved to {move.target}" for move in self.moves]
+        return ", ".join([*models, f"policy {self.bundle.digest[:12]}", *moves])
 
 
 class StoredRelease(NamedTuple):

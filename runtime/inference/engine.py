@@ -51,7 +51,7 @@ THREADED_FROM_S = 3e-3
 class _Weights(NamedTuple):
     """The weights of a variant, while its sessions are created."""
 
-    values: dict[str, ort.OrtValue]
+    by_name: dict[str, ort.OrtValue]
     optimised: dict[bytes, OptimisedGraph] | None
     """As in `Graph`."""
 

@@ -154,7 +154,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     return session
 
 
-class _SharingSession(ort.InferenceSession):
+class _SharingSession(ort.InferenceSession):  # type: ignore[misc]  # ONNX Runtime has no types
     """A session that keeps the weights of which it has no copy."""
 
     def __init__(self, graph: Graph, optimised: OptimisedGraph) -> None:

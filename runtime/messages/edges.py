@@ -92,7 +92,8 @@ class Redirect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Operator to an edge: send your devices to the edge at `target`."""
 
     request_id: int
-    target: Address
+    target: Address | None
+    """None: change nothing, and only answer."""
 
 
 class Redirected(msgspec.Struct, frozen=True, kw_only=True, tag=True):

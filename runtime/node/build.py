@@ -44,8 +44,6 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     release: HeldRelease | None = None
     """The one with which it starts; None: only `models`."""
     fallback: Fallback | None = None
-    moved_to: str | None = None
-    """Edge only: as in Offer, from before a restart."""
     trusts: Callable[[str], bool] = lambda address: False
     """Whether the node may use an edge that others name."""
     processor: str = ""
@@ -73,7 +71,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         release=equipment.release,
     )
     if config.tier != "device":
-        return ServerMachine(node, tier.handover, equipment.trusts, config.controller, equipment.moved_to)
+        return ServerMachine(node, tier.handover, equipment.trusts, config.controller)
     if equipment.fallback is not None:
         equipment.fallback.check_version(next(iter(node.models)))
     return DeviceMachine(

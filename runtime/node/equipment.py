@@ -40,13 +40,16 @@ def equipment_of(
     models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version, one.file) for one in copied] or provision.models)
     own = policies.own(provision.models) if policies is not None else None
     fractions = {one.key: one.fixed_fractions for one in copied}
+    release = HeldRelease(None, models.in_use, own)
+    if first is not None:
+        release = HeldRelease(first.ref, models.in_use, first.policy, first.moved_to)
     return Equipment(
         models=models,
         manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
         model_memory=provision.model_memory,
         fixed_fractions=fractions or {name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
         difficulty=_difficulty(config),
-        release=HeldRelease(first.ref, models.in_use, first.policy) if first is not None else HeldRelease(None, models.in_use, own),
+        release=release,
         fallback=fallback,
         trusts=edge_trust(config),
         processor=describe_processor(),

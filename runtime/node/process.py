@@ -110,7 +110,7 @@ class NodeLoop:
             self._engines = provision.engines
             self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake)))
             equipment = equipment_of(config, provision, fallback, policies, self._releases.first())
-            self.machine = build_machine(config, msgspec.structs.replace(equipment, moved_to=self._releases.moved_to()))
+            self.machine = build_machine(config, equipment)
             self._permissions = Permissions(config.tier, {file.sha256 for file in equipment.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
@@ -285,7 +285,7 @@ class NodeLoop:
                 self._inspector.submit(instruction)
             case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart():
                 self._model_loader.submit(instruction)
-            case events.LoadRelease() | events.KeepRelease() | events.KeepMove():
+            case events.LoadRelease() | events.KeepRelease():
                 self._releases.submit(instruction)
             case events.CancelLoad():
                 self._releases.cancel()

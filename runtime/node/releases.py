@@ -33,6 +33,8 @@ class HeldRelease:
     models: Mapping[str, HostedModel]
     policy: DevicePolicy | None = None
     """None on edges and clouds."""
+    moved_to: str | None = None
+    """The address to which this edge sends its devices."""
 
 
 @dataclass(slots=True)
@@ -113,7 +115,7 @@ class Releases:
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
-        wanted.held = None if error else HeldRelease(event.ref, models, event.policy)
+        wanted.held = None if error else HeldRelease(event.ref, models, event.policy, event.moved_to)
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
         wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)

@@ -45,7 +45,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 class ServerMachine:
     """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service.
 
-    `controller`: the address of the one whose releases it follows; empty for none. `moved_to` as in Service.
+    `controller`: the address of the one whose releases it follows; empty for none.
     """
 
     def __init__(
@@ -54,11 +54,10 @@ class ServerMachine:
         handover: HandoverConfig | None = None,
         trusts: Callable[[str], bool] = lambda address: False,
         controller: str = "",
-        moved_to: str | None = None,
     ) -> None:
         self.node = node
         self._handover = handover
-        self._service = Service(node, trusts, moved_to)
+        self._service = Service(node, trusts)
         self._controller = controller.encode()
         self._is_open = False
         """Whether there is a connection to the controller."""
@@ -99,12 +98,12 @@ class ServerMachine:
         elif isinstance(event, ConnectionChanged) and event.source == "controller":
             return self._on_controller(event)
         elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # once a second
-            return [*self.node.handle(event), *self._report()]
+            return [*self.node.handle(event), *self._service.follow_release(event.at_s), *self._report()]
         return self.node.handle(event)
 
     def _follow(self, rollout: Rollout, at_s: float) -> list[Effect]:
         before = self.node.releases.view
-        out = self.node.releases.on_rollout(rollout, at_s)
+        out = [*self.node.releases.on_rollout(rollout, at_s), *self._service.follow_release(at_s)]
         return [*out, *(self._report() if self.node.releases.view != before else ())]
 
     def _on_controller(self, event: ConnectionChanged) -> list[Effect]:

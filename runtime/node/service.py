@@ -1,6 +1,6 @@
 """The service of an edge, its models and its result cache: offered to devices, and moved to or from another edge.
 
-old edge    CacheQuery --> CachePage        Redirect --> its offers name the new edge; it still answers every request
+old edge    CacheQuery --> CachePage        Redirect, or a release with the move --> its offers name the new edge; it still answers requests
 new edge    TakeOver --> CopyService --> ModelCopied ... AnswersCopied ... CopyEnded --> [segments in memory] --> done
 """
 
@@ -26,7 +26,7 @@ from drlctl.runtime.messages import (
     TakeOver,
 )
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, KeepMove, ModelCopied, Note, Send
+from drlctl.runtime.protocol.events import AnswersCopied, Copied, CopyEnded, CopyService, Instruction, ModelCopied, Note, Send
 from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -35,12 +35,9 @@ MAX_NAMED = 20
 
 
 class Service:
-    """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address.
+    """Answers the questions of runtime/messages/edges.py. `trusts`: whether models may be copied from the edge at an address."""
 
-    `moved_to`: as in Offer, from before a restart.
-    """
-
-    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool], moved_to: str | None = None) -> None:
+    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool]) -> None:
         self._node = node
         self._trusts = trusts
         self._devices: dict[bytes, tuple[str, float]] = {}
@@ -48,7 +45,16 @@ class Service:
         self._copy: TakenOver | None = None
         """How far the latest TakeOver is."""
         self._loads: list[Segment] = []
-        self.moved_to = moved_to
+        self._released_move = node.releases.present.moved_to
+        self.moved_to = self._released_move
+        """As in Offer."""
+
+    def follow_release(self, at_s: float) -> list[Instruction]:
+        """Begin or end the move of the release in use."""
+        if (target := self._node.releases.present.moved_to) == self._released_move:
+            return []
+        self._released_move = target
+        return self._move(target, at_s)
 
     def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:
         """Answer a device, an operator or another edge."""
@@ -69,15 +75,21 @@ class Service:
                 return self._take_over(peer, query)
 
     def _redirect(self, peer: bytes, query: Redirect, at_s: float) -> list[Instruction]:
-        names = {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
-        out: list[Instruction] = []
-        if query.target != self.moved_to:
-            self.moved_to = query.target
-            out.append(KeepMove(target=query.target))
-            out.append(Note(text="the service has moved", details={"to": query.target}))
-            out += [Send(target="down", peer=device, message=self._offer(0, at_s)) for device in names]
-        left = Redirected(request_id=query.request_id, num_devices=len(names), devices=tuple(names.values())[:MAX_NAMED])
+        out = self._move(query.target, at_s) if query.target is not None else []
+        names = tuple(self._users(at_s).values())
+        left = Redirected(request_id=query.request_id, num_devices=len(names), devices=names[:MAX_NAMED])
         return [*out, Send(target="down", peer=peer, message=left)]
+
+    def _move(self, target: str | None, at_s: float) -> list[Instruction]:
+        if target == self.moved_to:
+            return []
+        self.moved_to = target
+        note = Note(text="the service has moved", details={"to": target}) if target else Note(text="the edge takes devices again")
+        return [note, *(Send(target="down", peer=device, message=self._offer(0, at_s)) for device in self._users(at_s))]
+
+    def _users(self, at_s: float) -> dict[bytes, str]:
+        """Peer -> name of each device that uses this edge."""
+        return {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
 
     def release(self, peer: bytes, at_s: float) -> None:
         """The device does not use this edge. Silent devices are forgotten too."""
@@ -101,11 +113,9 @@ class Service:
 
     def _take_over(self, peer: bytes, query: TakeOver) -> list[Instruction]:
         if self._copy is not None and self._copy.request_id == query.request_id:
-            before = self.moved_to
             if self._copy.phase == "loading":
                 self._copy = self._after_loading(self._copy)
-            kept = [KeepMove(target=None)] if self.moved_to != before else []
-            return [*kept, Send(target="down", peer=peer, message=self._copy)]
+            return [Send(target="down", peer=peer, message=self._copy)]
         error = ""
         if self._copy is not None and self._copy.phase == "copying":
             error = "it is copying a service already; try again later"
@@ -150,12 +160,12 @@ class Service:
         return out
 
     def _after_loading(self, copy: TakenOver) -> TakenOver:
-        """An edge that has taken over a service wants devices again, also if its own service has moved before."""
+        """An edge that has taken over a service wants devices again, unless its release still says that it has moved."""
         loading = self._node.distribution.loading
         if loading is not None:
             if loading.is_loading(self._loads):
                 return copy
             if error := next((loading.errors[segment] for segment in self._loads if segment in loading.errors), ""):
                 return msgspec.structs.replace(copy, phase="failed", error=f"cannot load a model: {error}")
-        self.moved_to = None
+        self.moved_to = self._released_move
         return msgspec.structs.replace(copy, phase="done")

@@ -215,6 +215,8 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     models: tuple[ModelCopied, ...] = ()
     """Empty on a node with models of its own."""
     policy: DevicePolicy | None = None
+    moved_to: str | None = None
+    """As in Offer."""
     error: str = ""
 
 
@@ -411,13 +413,6 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """None: the node has none any more."""
 
 
-class KeepMove(msgspec.Struct, frozen=True, kw_only=True):
-    """Keep for the edge's next start where its service is. Only an edge with a controller does so."""
-
-    target: str | None
-    """As `moved_to` in Offer."""
-
-
 class DropModel(msgspec.Struct, frozen=True, kw_only=True):
     """Free the memory of a version of a model. `key` as in HostedModel."""
 
@@ -482,7 +477,6 @@ Instruction = (
     | LoadRelease
     | CancelLoad
     | KeepRelease
-    | KeepMove
     | DropModel
     | Connect
     | CopyService

@@ -212,8 +212,9 @@ class ReleaseSource:
         loaded = prepare(bundle)
         present.check_candidate(loaded)
         key = Keyring(self._keys).own if self._bundle is None and self._keys is not None else None
+        release = present.stored.release
         with self.folder.writing():
-            return Proposal(loaded._replace(stored=self.folder.add("learner", present.stored.release.models, bundle, key)), "trial")
+            return Proposal(loaded._replace(stored=self.folder.add("learner", release.models, bundle, key, release.moves)), "trial")
 
     def _has_changed(self, path: Path) -> bool:
         try:

@@ -302,7 +302,7 @@ class Supervisor:
         candidate = Candidate(self._deploy(loaded), self._present, way, trial)
         if candidate.is_learners and way == "trial":
             self.loaded.check_candidate(loaded)
-            if self._candidate is not None or candidate.has_new_models:
+            if self._candidate is not None or candidate.has_new_models or candidate.deployed.release.moves != self._present.release.moves:
                 raise InvalidRelease("the operator's release comes first")
         self._withdraw()
         if candidate.number == self._present.release.number:

@@ -23,6 +23,7 @@ from drlctl.runtime.artifacts.release import (
     Release,
     ReleasedBundle,
     ReleasedModel,
+    ReleasedMove,
     StoredRelease,
     is_signed_by,
     read_release,
@@ -149,6 +150,12 @@ class ReleaseFolder:
         order = self.last_order()
         return self.state().view.present or (order.number if order is not None else 0)
 
+    def coming(self) -> tuple[int, Way]:
+        """The number of the release that is ordered or is the candidate, and its way; 0 for none."""
+        state = self.state()
+        order = self.last_order()
+        return (order.number, order.way) if order is not None and order.id > state.order_id else (state.view.candidate, state.way)
+
     # ------------------------------------------------------------ writing
 
     @contextmanager
@@ -170,13 +177,16 @@ class ReleaseFolder:
         file = self._keep(MANIFEST_NAME, (model_dir / MANIFEST_NAME).read_bytes())
         return ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
 
-    def add(self, author: Author, models: Sequence[ReleasedModel], bundle: Bundle, key: OwnKey | None) -> StoredRelease:
+    def add(
+        self, author: Author, models: Sequence[ReleasedModel], bundle: Bundle, key: OwnKey | None, moves: Sequence[ReleasedMove] = ()
+    ) -> StoredRelease:
         """Write a new release, within `writing`.  It is signed with `key`, if that is given.  Raises NotStored."""
         packed = bundle if bundle.files is not None else pack_bundle(bundle, key)
         assert packed.files is not None, "it was read or packed"
         files = tuple(self._keep(f"bundle {name}", data) for name, data in packed.files._asdict().items())
         policy = ReleasedBundle(digest=packed.manifest.digest, created_at=packed.manifest.provenance.created_at, files=files)
-        release = Release(number=max(self.numbers(), default=0) + 1, author=author, models=tuple(models), bundle=policy)
+        number = max(self.numbers(), default=0) + 1
+        release = Release(number=number, author=author, models=tuple(models), bundle=policy, moves=tuple(moves))
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_atomically(self.path / f"{release.number}.json", data)
@@ -246,8 +256,25 @@ def publish(site: Path, model_dirs: Sequence[Path], bundle: Bundle | None, way: 
         if (name := bundle.manifest.cost_model.model) not in models:
             raise InvalidRelease(f"the bundle is for model {name!r}, but the release has {', '.join(models) or 'no model'}")
         bundle.check_built(folder.manifest(models[name]))
-        release = folder.add("operator", list(models.values()), bundle, key).release
+        release = folder.add("operator", list(models.values()), bundle, key, present.moves if present is not None else ()).release
         return release, folder.order(release.number, way)
+
+
+def publish_move(site: Path, move: ReleasedMove) -> tuple[Release, Order]:
+    """Make a release that adds a move to the one in use, and order it without a trial.  An earlier move of either edge ends.
+
+    Raises InvalidConfig for a site without keys, InvalidRelease, also if another order is not yet carried out, and NotStored.
+    """
+    key = site_key(site)
+    folder = ReleaseFolder(site)
+    with folder.writing():
+        present = folder.read(folder.present()).release
+        coming, _ = folder.coming()
+        if coming not in (0, present.number) and folder.read(coming).release.author == "operator":
+            raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
+        others = [one for one in present.moves if one.source not in (move.source, move.target)]
+        release = folder.add("operator", present.models, folder.bundle(present), key, [*others, move]).release
+        return release, folder.order(release.number, "direct")
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:
@@ -256,9 +283,7 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
     site_key(site)
     with folder.writing():
         state = folder.state()
-        order = folder.last_order()
-        is_waiting = order is not None and order.id > state.order_id
-        coming, way = (order.number, order.way) if order is not None and is_waiting else (state.view.candidate, state.way)
+        coming, way = folder.coming()
         if coming and state.view.present:
             number = coming if way == "back" else state.view.present
         elif state.earlier:

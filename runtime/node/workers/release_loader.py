@@ -1,7 +1,5 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
-An edge also keeps where its service has moved. The new edge has the same release, so a move survives the restart of both.
-
 A node with keys takes models only from a release that it has signed itself, or a trainer. Without such a signature, the release's
 bundle needs one of its own.
 """
@@ -14,7 +12,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any
 
 import msgspec
 
@@ -27,11 +24,10 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
-from drlctl.runtime.messages.edges import Address
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
-from drlctl.runtime.protocol.events import KeepMove, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
 from drlctl.runtime.protocol.policy import PolicyStore
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
@@ -41,7 +37,7 @@ log = logging.getLogger(__name__)
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 
-Job = LoadRelease | KeepRelease | KeepMove
+Job = LoadRelease | KeepRelease
 
 
 class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
@@ -64,7 +60,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
         place, key = split_address(config.controller)
-        self._controller_name = key or place  # a controller's key stays when its address changes
+        self._kept_name = f"{config.name} release of {key or place}"  # a controller's key stays when its address changes
 
     def submit(self, job: Job) -> None:
         """Queue a job."""
@@ -88,17 +84,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """
         if not self._config.controller:
             return None
-        if (ref := self._recall("release", ReleaseRef)) is not None:
+        if (ref := self._kept()) is not None:
             if not (loaded := self._attempt(ref, None)).error:
                 self._keep(ref)
                 return loaded
             log.warning("release %d of the last start is not used: %s", ref.number, loaded.error)
         return self._wait_for_release() if self._config.takes_released_models else None
-
-    def moved_to(self) -> str | None:
-        """The target of the last KeepMove before this start."""
-        target: str | None = self._recall("move", Address) if self._config.controller else None
-        return target
 
     def _wait_for_release(self) -> ReleaseLoaded:
         error = logged = ""
@@ -133,10 +124,6 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, KeepRelease):
             self._keep(job.ref)
-            return None
-        if isinstance(job, KeepMove):
-            if self._config.controller:
-                self._remember("move", job.target)
             return None
         try:
             with StoppableSession(self._context, self._config.controller, self._cancelled) as session:
@@ -181,7 +168,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         ]
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
-        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policy=policy, at_s=0.0)
+        ring = self._context.keyring
+        moved_to = release.moved_to(self._config.name, ring.own.public) if ring is not None and is_trusted else None
+        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policy=policy, moved_to=moved_to, at_s=0.0)
 
     def _models_of(self, release: Release, is_trusted: bool) -> Sequence[ReleasedModel]:
         """Those that the node takes."""
@@ -206,28 +195,21 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _keep(self, ref: ReleaseRef | None) -> None:
         self._store.hold("kept", self._hashes.get(ref, ()) if ref is not None else ())
-        self._remember("release", ref)
-
-    def _remember(self, what: str, value: object) -> None:
-        data = msgspec.json.encode(value)
+        data = msgspec.json.encode(ref)
         digest = sha256(data).hexdigest()
-        self._store.hold(what, [digest])
+        self._store.hold("release", [digest])
         try:
             if self._store.read(digest) is None:
                 self._store.keep(digest, data)
         except NotStored as exc:
-            log.warning("the %s is not kept for the next start: %s", what, exc)
+            log.warning("the release is not kept for the next start: %s", exc)
         else:
-            self._store.set_name(self._name_of(what), digest)
+            self._store.set_name(self._kept_name, digest)
 
-    def _recall(self, what: str, kind: Any) -> Any:
-        """The value of this type that was remembered; None if there is none."""
-        if (digest := self._store.named(self._name_of(what))) and (data := self._store.read(digest)) is not None:
+    def _kept(self) -> ReleaseRef | None:
+        if (digest := self._store.named(self._kept_name)) and (data := self._store.read(digest)) is not None:
             with suppress(msgspec.MsgspecError):  # it is None, or another version of drlctl has written it
-                value = msgspec.json.decode(data, type=kind)
-                self._store.hold(what, [digest])
-                return value
+                ref = msgspec.json.decode(data, type=ReleaseRef)
+                self._store.hold("release", [digest])
+                return ref
         return None
-
-    def _name_of(self, what: str) -> str:
-        return f"{self._config.name} {what} of {self._controller_name}"

@@ -9,7 +9,7 @@ import threading
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -18,11 +18,11 @@ from PIL import Image
 from drlctl.agents.learned.bundle import Bundle, save_bundle
 from drlctl.fronts.http.front import HttpFront
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.release import is_signed_by
-from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
+from drlctl.runtime.artifacts.release import Release, ReleasedMove, is_signed_by
+from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
-from drlctl.runtime.messages import ReleaseRef
+from drlctl.runtime.messages import Redirect, Redirected, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -38,10 +38,10 @@ from drlctl.serving.controller.release_source import ReleaseSource
 from drlctl.serving.device_policy import DeviceBundles
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.node_metrics import NodeHealth
-from drlctl.serving.site.releases import NUM_KEPT, ReleaseFolder, publish
+from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, publish, publish_move
 from drlctl.system.client import Client
-from drlctl.system.move import move
 from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.site import moving
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
 from tests.drlctl.serving.world import rule_bundle
@@ -80,9 +80,15 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
 
 
 @contextlib.contextmanager
-def joined(site: Path, tier: str, controller: str, upstream: str = "", name: str = "") -> Iterator[NodeLoop]:
+def joined(site: Path, tier: str, controller: str, upstream: str = "", name: str = "", **more: Any) -> Iterator[NodeLoop]:
     config = NodeConfig(
-        name=name or tier, tier=tier, keys=str(site / "keys"), controller=controller, upstream=upstream, store_dir=str(site.parent / tier)
+        name=name or tier,
+        tier=tier,
+        keys=str(site / "keys"),
+        controller=controller,
+        upstream=upstream,
+        store_dir=str(site.parent / tier),
+        **more,
     )
     with NodeLoop(config, policies=DeviceBundles(keys=site / "keys")) as node:
         thread = threading.Thread(target=node.run)
@@ -174,18 +180,51 @@ def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_agai
 
 
 @pytest.mark.live
-def test_a_move_between_edges_of_a_site_fetches_nothing_and_survives_a_restart(site: Path) -> None:
-    with (
-        daemon(f"--site={site}") as controller,
-        Context(str(site / "keys")) as context,
-        joined(site, "edge", controller.address, name="yard") as yard,
-    ):
-        with joined(site, "edge", controller.address) as hall:
-            assert move(context, hall.address, yard.address, 1.0, lambda *_: None).fetched_bytes == 0
-            store = ArtifactStore(site.parent / "edge", 0)
-            until(lambda: bool(store.named(f"edge move of {Keyring(site / 'keys').own.public}")))
-        with joined(site, "edge", controller.address) as hall, Session(context, hall.address) as session:
-            assert session.status().moved_to == yard.address
+def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
+    site: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.ExitStack() as stack:
+        controller = stack.enter_context(daemon(f"--site={site}"))
+        context = stack.enter_context(Context(str(site / "keys")))
+        yard = stack.enter_context(joined(site, "edge", controller.address, name="yard"))
+
+        def moved_to(edge: NodeLoop) -> str | None:
+            with Session(context, edge.address) as session:
+                return session.status().moved_to
+
+        with joined(site, "edge", controller.address, name="hall") as hall:
+            device = stack.enter_context(joined(site, "device", controller.address, hall.address, other_edges=(yard.address,)))
+            with Session(context, hall.address) as session:
+                until(lambda: session.ask(Redirect(request_id=1, target=None), Redirected)[0].num_devices == 1, 30.0)
+            monkeypatch.setattr(moving, "edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
+            moved = moving.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
+            assert (moved.fetched_bytes, moved.num_moved, moved.num_staying) == (0, 1, 0)
+            assert ReleaseFolder(site).state().view.label.endswith("hall moved to yard")
+        with joined(site, "edge", controller.address, name="hall") as hall, Session(context, device.address) as session:
+            assert (moved_to(hall), moved_to(yard)) == (yard.address, None)
+            assert [edge.name for edge in session.status().edges if edge.state == "in use"] == ["yard"]
+            assert run_here("rollback", "--no-wait", "--site", str(site), cwd=site).returncode == 0
+            until(lambda: moved_to(hall) is None, 30.0)
+
+
+def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site: Path, versions: tuple[Built, Built]) -> None:
+    folder = ReleaseFolder(site)
+
+    def carried_out(release: Release, order: Order) -> list[tuple[str, str]]:
+        folder.save(RolloutState(order_id=order.id, view=RolloutView(present=release.number)))
+        return [(move.source, move.target) for move in release.moves]
+
+    def order_move(source: str, target: str) -> tuple[Release, Order]:
+        return publish_move(site, ReleasedMove(source=source, source_key="key", target=target, target_address=f"tcp://{target}:1"))
+
+    assert carried_out(*order_move("hall", "yard")) == [("hall", "yard")]
+    waiting = publish(site, [versions[1].folder], versions[1].bundle)
+    with pytest.raises(InvalidRelease, match="release 3 is on its way"):
+        order_move("shed", "yard")
+    assert carried_out(*waiting) == [("hall", "yard")]
+    assert (waiting[0].moved_to("hall", "key"), waiting[0].moved_to("hall", "another key")) == ("tcp://yard:1", None)
+    assert carried_out(*order_move("shed", "yard")) == [("hall", "yard"), ("shed", "yard")]
+    assert carried_out(*order_move("yard", "hall")) == [("shed", "yard"), ("yard", "hall")]
 
 
 def test_a_learners_bundle_becomes_a_signed_release_with_the_present_models(site: Path) -> None:

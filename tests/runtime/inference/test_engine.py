@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import shutil
+import tempfile
 import threading
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, WEIGHTS_NAME, load_
 from drlctl.runtime.artifacts.reading import softmax
 from drlctl.runtime.artifacts.segments import Segment, files_of
 from drlctl.runtime.errors import InvalidTensor, UnknownModel
+from drlctl.runtime.inference import shared_weights
 from drlctl.runtime.inference.engine import Engine
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
@@ -247,6 +250,47 @@ def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
     assert len(staged._sessions) == 7
     staged.unload("fp32", 0, 7, 2)
     assert len(staged._sessions) == 4
+
+
+@pytest.fixture
+def sharing(monkeypatch: pytest.MonkeyPatch, engine: Engine) -> None:
+    """The digits' network counts as so large that its whole session needs shared weights."""
+    engine.load("fp32", 0, 7, 2)
+    weights = engine.manifest.variants["fp32"].weights
+    assert weights is not None
+    monkeypatch.setattr(manifest, "LARGE_WEIGHTS_BYTES", weights.num_bytes // 2)
+    monkeypatch.setattr(manifest, "SMALL_WEIGHTS_BYTES", 1)
+    monkeypatch.setattr(shared_weights, "MIN_BYTES", 1)
+
+
+@pytest.mark.usefixtures("sharing")
+def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(engine: Engine, digits_model: Path) -> None:
+    before = set(shared_weights._IN_MEMORY)
+    first, second = Engine(digits_model), Engine(digits_model)
+    image = [load_examples(digits_model, "test").images[0]]
+    for each in (first, second):
+        np.testing.assert_array_equal(each.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image))
+        each.load("fp32", 0, 5, None)
+        each.free_file_contents()
+    kernels = [
+        {value.data_ptr() for value in getattr(each._sessions[key].session.session, "shared", {}).values()}
+        for each, key in ((first, ("fp32", 0, 7, 2)), (second, ("fp32", 0, 7, 2)), (second, ("fp32", 2, 3, None)))
+    ]
+    assert kernels[0] == kernels[1] > kernels[2] > set()
+    del each, first, second
+    gc.collect()
+    assert set(shared_weights._IN_MEMORY) <= before
+
+
+@pytest.mark.usefixtures("sharing")
+def test_without_room_for_temporary_files_the_stages_run_with_copies(
+    engine: Engine, digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    staged = Engine(digits_model)
+    image = [load_examples(digits_model, "test").images[0]]
+    np.testing.assert_allclose(staged.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image), rtol=1e-4, atol=1e-4)
+    assert len(staged._sessions) == 7
 
 
 def test_a_bad_row_spoils_its_batch(engine: Engine) -> None:

@@ -145,7 +145,7 @@ def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monke
     for segment in ((0, 5, 1), (0, 7, 2), (1, 4, None)):
         shared.load("fp32", *segment)
     assert len(shared._sessions) == 5 + 1, "five stages and the whole network"
-    for weights in shared._weights["fp32"].values():
+    for weights in shared._weights["fp32"].by_name.values():
         weights.update_inplace(np.zeros_like(weights.numpy()))
     shared.free_file_contents()
     twin = shared.threaded("fp32")
