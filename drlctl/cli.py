@@ -37,8 +37,9 @@ from drlctl.commands import (
     train,
     up,
 )
-from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm
+from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.console.exit_codes import report as report_error
+from drlctl.runtime.host.signals import Terminated, raising_on_signal
 
 EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items())
 
@@ -58,9 +59,9 @@ class Commands(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command.  `ctx` is typer's context."""
-        raise_on_sigterm()
         try:
-            return super().invoke(ctx)
+            with raising_on_signal():
+                return super().invoke(ctx)
         except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
             raise
         except (KeyboardInterrupt, Terminated) as exc:

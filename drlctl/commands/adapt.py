@@ -50,10 +50,10 @@ def command(
     until Ctrl-C or SIGTERM.
     """
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.console.exit_codes import Terminated
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput
     from drlctl.runtime.extras import require
+    from drlctl.runtime.host.signals import Terminated
     from drlctl.runtime.keys.keyring import Keyring, own_key
     from drlctl.serving.site.folder import site_dir
 

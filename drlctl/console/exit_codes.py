@@ -9,8 +9,6 @@ import os
 import signal
 import sys
 import traceback
-from types import FrameType
-from typing import NoReturn
 
 from drlctl.runtime.errors import (
     DrlctlError,
@@ -21,6 +19,7 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
+from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.newer_data import UPGRADE
 from drlctl.runtime.text import printable_block
 
@@ -51,20 +50,6 @@ _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
     (UnknownModel, "`drlctl models list` shows the models"),
     (SystemFailure, "`drlctl doctor` checks this machine"),
 )
-
-
-class Terminated(BaseException):
-    """SIGTERM arrived.  It unwinds the stack like KeyboardInterrupt, so that `with` blocks clean up."""
-
-
-def raise_on_sigterm() -> None:
-    """Let SIGTERM raise Terminated in the main thread, instead of ending the process at once."""
-
-    def handler(_signum: int, _frame: FrameType | None) -> NoReturn:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second one ends it at once
-        raise Terminated
-
-    signal.signal(signal.SIGTERM, handler)
 
 
 def report(exc: BaseException) -> int:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import threading
+import contextlib
+import queue
 from collections.abc import Callable
 from pathlib import Path
 
@@ -74,7 +75,9 @@ def job_line(report: JobReport) -> str:
 
 def until_stopped(check: Callable[[], None]) -> None:
     """Block until SIGINT or SIGTERM, and call `check` every `CHECK_PERIOD_S`.  Its exceptions are raised."""
-    stop = threading.Event()
-    with stopping_on_signals(stop.set):
-        while not stop.wait(CHECK_PERIOD_S):
+    stops: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event has a lock, which a signal handler must not take
+    with stopping_on_signals(lambda: stops.put(None)):
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return stops.get(timeout=CHECK_PERIOD_S)
             check()

@@ -127,13 +127,13 @@ class Daemon:
         """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
         require_posix()
         with contextlib.ExitStack() as stack:
+            stack.enter_context(self._signals())  # first, so that no signal interrupts the closing
             stack.callback(self._waker.close)
             stack.callback(self._source.close)
             stack.callback(self._releases.close)
             stack.callback(self._files.close)
             if self._recorder is not None:
                 stack.callback(self._recorder.close)
-            stack.enter_context(self._signals())
             page = page_routes(self._supervisor, self.ready)
             context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
             router = stack.enter_context(contextlib.closing(context.router(self._config.listen)))

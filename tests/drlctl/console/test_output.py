@@ -6,18 +6,18 @@ import io
 import json
 import math
 import re
-import signal
 import sys
 
 import pytest
 
 from drlctl.console import output
-from drlctl.console.exit_codes import EXIT_CODES, Terminated, raise_on_sigterm, report
+from drlctl.console.exit_codes import EXIT_CODES, report
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
 from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.runtime.extras import EXTRAS, require
+from drlctl.runtime.host.signals import Terminated
 from drlctl.serving.http_server import parse_host_port
 
 HOSTILE = "Bär\x1b]0;title\x07\x9b2J\u202e[/bold]\r\nforged"
@@ -101,18 +101,6 @@ def test_every_exception_becomes_a_message_and_a_code(
     shown = capsys.readouterr().err
     assert words in shown
     assert "Traceback" not in shown
-
-
-def test_sigterm_unwinds_once() -> None:
-    """The first SIGTERM raises Terminated, and a second one ends the process at once."""
-    previous = signal.getsignal(signal.SIGTERM)
-    try:
-        raise_on_sigterm()
-        with pytest.raises(Terminated):
-            signal.raise_signal(signal.SIGTERM)
-        assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
