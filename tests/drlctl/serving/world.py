@@ -125,6 +125,8 @@ class World:
     name: str = "device"
     tiers: tuple[str, ...] = TIERS
     """Those that its reports call reachable."""
+    num_links: int = 2
+    """1 for a system without a cloud."""
     number: int = 0
     releases: Releases = field(default_factory=lambda: Releases(HeldRelease(None, MODELS), lambda _: None))
     _rollouts: list[Rollout] = field(default_factory=list)
@@ -141,7 +143,7 @@ class World:
         rate = RATE_BYTES_PER_S / self.slowdowns.get("uplink", 1.0)
         seen = make_observation(uplink__rate_bytes_per_s=rate, uplink__delay_s=DELAY_S)
         nodes = tuple(NodeTelemetry(tier=tier) for tier in self.tiers)
-        empty = DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links, ended=())
+        empty = DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links[: self.num_links], ended=())
         if not self.number:
             self._send(empty)
         for _ in range(round(seconds * 4)):

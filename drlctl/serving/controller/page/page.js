@@ -4,6 +4,8 @@
 import { html, present } from "./elements.js";
 
 const PARTS = ["device", "uplink", "edge", "wan", "cloud", "other"];
+const TIERS = ["device", "edge", "cloud"];
+const LINKS = ["uplink", "wan"];
 const ICONS = {
   device: "M3 8h4l2-3h6l2 3h4v11H3zM12 10a3 3 0 1 0 0 6a3 3 0 1 0 0-6",
   edge: "M3 4h18v7H3zM3 13h18v7H3zM6 7.5h3M6 16.5h3",
@@ -83,6 +85,9 @@ function drawOffline() {
 
 // ---------------------------------------------------------------- topology
 
+// The tiers that exist for a device. It reports the link to each, also to one that it does not reach.
+const tiersOf = (device) => TIERS.slice(0, device.links.length + 1);
+
 // The class of a tier or link, and its label.
 function condition(device, part, index) {
   if (!device.nodes[index]) return ["bad", html("span", "pill", "not reached")];
@@ -124,8 +129,9 @@ function drawTopology({ devices }) {
   }
   select.hidden = devices.length < 2;
   fill("#emulated", device?.emulated && "Speeds or links are emulated");
-  if (!device) return fill("#topology", html("p", "soft", "No device reports. Start one with this controller's address as --controller."));
-  fill("#topology", node(device, "device", 0), link(device, "uplink", 0), node(device, "edge", 1), link(device, "wan", 1), node(device, "cloud", 2));
+  if (!device) return fill("#topology", html("p", "soft", "No device reports. Let one join the site, or start one with this controller's address as --controller."));
+  const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);
+  fill("#topology", node(device, "device", 0), above);
 }
 
 // ---------------------------------------------------------------- charts
@@ -208,13 +214,13 @@ function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes 
     return html("div", "event", small(tier), html("span", "", `${name} `, runs, others.length && ` and holds ${others.join(", ")}`));
   });
   fill("#release",
-    html("p", "", html("b", "", `Release ${inUse} `), small(label)), news && html("p", "", sentence(news)),
+    html("p", "", html("b", "", `Release ${inUse} is in use `), small(label)), news && html("p", "", sentence(news)),
     rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes.`));
 }
 
 function drawEvents({ events }) {
   const rows = events.map(({ at_s, text }) => html("div", "event", small(clock(at_s)), sentence(text)));
-  fill("#events", rows.length ? rows : small("Drift and changes of the policy appear here."));
+  fill("#events", rows.length ? rows : small("Drift and releases appear here."));
 }
 
 // ---------------------------------------------------------------- the explanation
@@ -228,9 +234,12 @@ function bar(partsS, latencyS, fullS) {
   }));
 }
 
-function observed({ nodes, links, arrival_rate_per_s }) {
-  const work = ["device", "edge", "cloud"].map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "not reached"}`);
-  return `Waiting work: ${work.join(", ")}. Uplink: ${rate(links[0].rate_bytes_per_s)}. Load: ${short(arrival_rate_per_s)} requests per second.`;
+function observed({ nodes, links, arrival_rate_per_s }, name) {
+  const device = snapshot.devices.find((each) => each.name === name);
+  const tiers = device ? tiersOf(device) : TIERS;
+  const work = tiers.map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "not reached"}`);
+  const uplink = nodes[1].reachable ? ` Uplink: ${rate(links[0].rate_bytes_per_s)}.` : "";
+  return `Waiting work: ${work.join(", ")}.${uplink} Load: ${short(arrival_rate_per_s)} requests per second.`;
 }
 
 function drawExplanation({ request, decider, deadline_s, parts_s, observation, candidates }) {
@@ -241,7 +250,7 @@ function drawExplanation({ request, decider, deadline_s, parts_s, observation, c
   fill("#why",
     html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, decided by `, html("b", "", decider),
       `. ${result}; the deadline was ${time(deadline_s)}.`),
-    observation && html("p", "soft", observed(observation)),
+    observation && html("p", "soft", observed(observation, request.device)),
     decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request measured an unused tier."),
     row("soft", candidates.length && "Predictions, best first", "", "latency", "accuracy", "cost", "cost to others", "policy prefers"),
     candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],

@@ -87,11 +87,11 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
 
     with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=page_routes(supervisor, lambda: is_ready[0]))) as http:
-        tab = browser.new_page(http_credentials={"username": "anybody", "password": "secret"})
+        tab = browser.new_page()
         tab.on("pageerror", lambda error: errors.append(error))
         tab.on("console", lambda message: errors.append(message.text))
         tab.on("request", lambda request: fetched.append(request.url))
-        tab.goto(http.address)
+        tab.goto(http.address.replace("://", "://anybody:secret@"))
         tab.wait_for_selector("#state:text('No device')")
         run(5)
         tab.wait_for_selector("#state:text('Healthy')")
@@ -109,8 +109,18 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         for width in (1280, 390):
             tab.set_viewport_size({"width": width, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= width
+
+        world.tiers = ("device", "edge")
+        run(1)
+        tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
+        assert "not reached" in tab.inner_text(".node.bad")
+        world.num_links = 1
+        run(1)
+        tab.wait_for_selector(".node.bad", state="detached")
+        assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge"]
+        assert "cloud" not in tab.inner_text("#notices")
         assert not errors
-        assert all(url.startswith(http.address) for url in fetched)
+        assert all(url.replace("anybody:secret@", "").startswith(http.address) for url in fetched)
 
         is_ready[0] = False
         tab.wait_for_selector("#state:text('No connection')")
