@@ -9,7 +9,7 @@ import os
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from drlctl.commands import (
     adapt,
@@ -80,6 +80,16 @@ class Commands(TyperGroup):
                 formatter.write_dl([(name.ljust(width), command.get_short_help_str(formatter.width)) for name, command in named])
 
 
+class Command(TyperCommand):
+    """A command that takes `--site=FOLDER` like all others, also if its --site is a flag and the folder an argument."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the words of the command line.  `ctx` is typer's context."""
+        if any("--site" in parameter.opts and getattr(parameter, "is_flag", False) for parameter in self.params):
+            args = [part for word in args for part in (word.split("=", 1) if word.startswith("--site=") else [word])]
+        return super().parse_args(ctx, args)
+
+
 def _name(module: Any) -> str:
     return str(module.__name__.rpartition(".")[2])
 
@@ -103,7 +113,7 @@ for module in (module for modules in GROUPS.values() for module in modules):
     if hasattr(module, "app"):
         app.add_typer(module.app, name=_name(module))
     else:
-        app.command(_name(module))(module.command)
+        app.command(_name(module), cls=Command)(module.command)
 
 
 def show_version(wanted: bool) -> None:

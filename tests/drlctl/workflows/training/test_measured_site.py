@@ -57,6 +57,8 @@ def test_a_policy_is_trained_for_the_site_and_its_learner_improves_it(site: Path
     assert proposal.loaded.digest == json.loads(done.stdout)["digest"]
 
 
-def test_a_folder_without_a_release_is_named(tmp_path: Path, run_here: RunHere) -> None:
-    done = run_here("train", "--site", str(tmp_path), cwd=tmp_path)
-    assert (done.returncode, f"{tmp_path} is no site with a release" in done.stderr) == (65, True)
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["train --site a=b", "train --site=a=b", "adapt --site=a=b --once"])
+def test_a_folder_that_is_no_site_is_named(tmp_path: Path, run_here: RunHere, line: str) -> None:
+    done = run_here(*line.split(), cwd=tmp_path)
+    assert (done.returncode, "error: a=b is no site" in done.stderr) == (65 if "train" in line else 78, True), done.stderr
