@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -70,6 +71,7 @@ class Keyring:
         self._by_curve_key: dict[bytes, Holder] = {}
         self._state: object = None
         self._check_at_s = 0.0
+        self._reading = threading.Lock()
 
     def holder(self, curve_public: bytes) -> Holder | None:
         """The holder of an X25519 key; None if it may not connect, or not any more."""
@@ -101,11 +103,15 @@ class Keyring:
         """X25519 key -> its holder, also of revoked keys."""
         if time.monotonic() >= self._check_at_s:
             self._check_at_s = time.monotonic() + CHECK_S
-            self._refresh()
+            self.refresh()
         return self._by_curve_key
 
-    def _refresh(self) -> None:
-        """Read the list again if it has changed. If it cannot be read, only the own key is left."""
+    def refresh(self) -> None:
+        """Read the list again now, if it has changed. If it cannot be read, only the own key is left. Any thread may call it."""
+        with self._reading:
+            self._read()
+
+    def _read(self) -> None:
         state = file_state(self.folder / "allowed.json")
         if state == self._state:
             return

@@ -72,6 +72,7 @@ class Gatekeeper:
 
     def _answer(self, request: list[bytes]) -> None:
         version, request_id, _domain, address, _identity, mechanism, *credentials = request
+        self._keyring.refresh()  # a machine connects with its key a moment after it has joined
         holder = self._keyring.holder(credentials[0]) if mechanism == b"CURVE" and len(credentials) == 1 else None
         if holder is None:
             self._log_refusal(address, credentials)

@@ -324,6 +324,9 @@ class Dealer:
         self._progress = ConnectionProgress()
         self._unacknowledged_s = 0.0
         """The limit that was set for the present connection."""
+        self._is_open = False
+        self.num_refusals = 0
+        """Connections of a watched socket that have ended during their handshake, since the last one that has not."""
 
     @property
     def endpoints(self) -> list[Endpoint]:
@@ -356,6 +359,8 @@ class Dealer:
         if change in ("opened", "closed"):
             self._progress = ConnectionProgress()
             self._unacknowledged_s = 0.0
+            self.num_refusals = 0 if change == "opened" or self._is_open else self.num_refusals + 1
+            self._is_open = change == "opened"
         return change
 
     def look(self, silence_s: float, at_s: float) -> bool:

@@ -217,10 +217,16 @@ class Daemon:
     def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
         self._supervisor.tick(self._ticked_at_s)
-        for change in self._registry.changes() if self._registry is not None else ():
-            self._send(router, *change)
+        self._follow_members(router)
         self._releases.check()
         self._releases.save()
+
+    def _follow_members(self, router: Router) -> None:
+        """Tell the machines of a site what has changed for them, and forget the removed ones."""
+        if self._registry is not None:
+            for change in self._registry.changes():
+                self._send(router, *change)
+            self._supervisor.forget(self._registry.removed)
 
     def _finished(self) -> bool:
         if self._stop_at_s is None:
@@ -254,9 +260,11 @@ class Daemon:
         holder = router.sender
         if self._registry is not None and holder is not None and isinstance(message, JoinQuery | MembershipQuery):
             self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
+            self._follow_members(router)  # so that its peers know a new machine before it connects
         elif self._registry is not None and holder is not None and (refusal := self._registry.refusal(holder, message)):
             self._refuse(router, peer, message, refusal)
         elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
+            self._follow_members(router)
             self._send(router, peer, self._report(message.request_id))
         elif router.sender is not None and "peer" not in router.sender.roles:
             self._refuse(router, peer, message, f"{router.sender.name} needs the role peer here: see `drlctl keys allow`")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -54,6 +54,10 @@ class Holdings:
         """Forget silent nodes."""
         self._started_at_s = at_s if self._started_at_s is None else self._started_at_s
         self._nodes = {key: heard for key, heard in self._nodes.items() if at_s <= heard.forget_at_s}
+
+    def forget(self, node_ids: Collection[str]) -> None:
+        """Forget these nodes now."""
+        self._nodes = {key: heard for key, heard in self._nodes.items() if key[0] not in node_ids}
 
     @property
     def reports(self) -> list[NodeReport]:

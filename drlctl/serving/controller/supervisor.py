@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -213,10 +213,20 @@ class Supervisor:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
         for device_id, device in list(self.devices.items()):
             if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
-                self._tell("a device is silent", "device", self.devices.pop(device_id).name, "warning")
-                for deployed in self._watched():
-                    deployed.watches.pop(device_id, None)
+                self._tell("a device is silent", "device", device.name, "warning")
+                self._drop(device_id)
         self._advance(at_s)
+
+    def forget(self, keys: Collection[str]) -> None:
+        """The nodes with these keys were removed, so nothing waits for them."""
+        self.holdings.forget(keys)
+        for device_id in self.devices.keys() & keys:
+            self._drop(device_id)
+
+    def _drop(self, device_id: str) -> None:
+        del self.devices[device_id]
+        for deployed in self._watched():
+            deployed.watches.pop(device_id, None)
 
     def _advance(self, at_s: float) -> None:
         if (candidate := self._candidate) is None:

@@ -12,7 +12,7 @@ import re
 import shutil
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -33,7 +33,10 @@ MACHINE_NAME = "machine.json"
 ANSWER_S = 20.0
 """Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
 GLANCE_S = 4.0
-"""The same for a machine that has joined before, and can start without the controller."""
+"""The same for a machine that has joined before, and can start without the controller.  Also the shortest wait for the other
+addresses if one has refused the machine."""
+MAX_REFUSALS = 2
+"""A controller refuses a key that it does not know by closing the connection.  Once, that may have another cause."""
 
 
 class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,7 +158,7 @@ def _ask(
     own: OwnKey, controller_key: str, hosts: Sequence[str], port: int, query: JoinQuery | MembershipQuery, limit_s: float = GLANCE_S
 ) -> tuple[str, Membership]:
     """The first of the hosts at which the controller answers, and its answer.  Raises NotAllowed and PeerLost."""
-    until_s = time.monotonic() + limit_s
+    began_at_s = time.monotonic()
     reached = ""
     with Context() as context, contextlib.ExitStack() as stack:
         dealers = {
@@ -163,12 +166,12 @@ def _ask(
             for host in hosts
         }
         poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
-        while (rest_s := until_s - time.monotonic()) > 0:
+        while (rest_s := began_at_s + (GLANCE_S if _is_refused(dealers.values()) else limit_s) - time.monotonic()) > 0:
             poller.wait(rest_s)
             for host, dealer in dealers.items():
                 if (membership := exchange(dealer, query)) is not None:
                     return host, membership
-                if dealer.monitor is not None and dealer.monitor.fd >= 0:
+                if dealer.num_refusals or _is_connected(dealer):
                     reached = host
     if reached:  # a controller tells a stranger nothing
         raise PeerLost(
@@ -179,6 +182,16 @@ def _ask(
         f"the controller was not reached within {limit_s:g} s at port {port} of {', '.join(hosts)}: is `drlctl init` running there, and is"
         " the port open? If it has another address from here, give --controller HOST"
     )
+
+
+def _is_refused(dealers: Collection[Dealer]) -> bool:
+    """Whether an address has refused the key, and no other one is still in its handshake."""
+    others = [dealer for dealer in dealers if dealer.num_refusals < MAX_REFUSALS]
+    return len(others) < len(dealers) and not any(map(_is_connected, others))
+
+
+def _is_connected(dealer: Dealer) -> bool:
+    return dealer.monitor is not None and dealer.monitor.fd >= 0
 
 
 def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery) -> Membership | None:

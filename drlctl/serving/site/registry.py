@@ -38,13 +38,18 @@ class Registry:
         """The machines that have joined."""
         return self._members.machines
 
+    @property
+    def removed(self) -> list[str]:
+        """The keys of the machines that were removed."""
+        return self._members.removed
+
     def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused:
         """`source`: the host from which the question came; empty if that is the controller's own."""
         try:
             if isinstance(query, JoinQuery):
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
             if (machine := self._members.machine(sender.key)) is None:
-                raise NotAllowed(REMOVED if sender.key in self._members.removed else f"{sender.name} is not a machine of this site")
+                raise NotAllowed(REMOVED if sender.key in self.removed else f"{sender.name} is not a machine of this site")
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
         self._followers[machine.key] = peer, query, source
@@ -53,14 +58,16 @@ class Registry:
 
     def refusal(self, sender: Holder, message: Message) -> str:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
+        if sender.key in self.removed:
+            return REMOVED
         if sender.roles == ("invited",):
-            return REMOVED if sender.key in self._members.removed else "this key may only ask to join"
+            return "this key may only ask to join"
         claimed = message.tier if isinstance(message, NodeReport) else "device" if isinstance(message, DeviceReport | Observation) else None
         tier = self._tiers.get(sender.key, claimed)
         return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"
 
     def changes(self) -> list[tuple[bytes, Membership | Refused]]:
-        """The memberships that have changed, each with its machine's connection.  Call it about once a second."""
+        """The memberships that have changed, each with its machine's connection.  Call it at least once a second."""
         try:
             if self._state == self._files() and all(self._place(machine) == machine.place for machine in self.machines):
                 return []

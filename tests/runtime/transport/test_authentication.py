@@ -75,6 +75,18 @@ def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, mon
         assert arrives(by_default, router, 5.0)
 
 
+def test_a_key_connects_as_soon_as_it_is_allowed(
+    folders: dict[str, Path], router: Router, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("drlctl.runtime.keys.keyring.CHECK_S", 600.0)
+    with connected(folders["friend"], router.address) as friend:
+        assert arrives(friend, router, 5.0)
+    allow(folders["server"], "newcomer", Keyring(folders["stranger"]).own.public, ("client",))
+    with connected(folders["stranger"], router.address) as newcomer:
+        assert arrives(newcomer, router, 5.0)
+    assert "refused" not in caplog.text
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [PART_BYTES - CURVE_BYTES, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, MAX_TENSOR_BYTES])
 def test_large_frames_arrive_in_both_directions(folders: dict[str, Path], router: Router, size: int) -> None:

@@ -44,6 +44,14 @@ def test_devices_with_the_controllers_own_key_name_themselves() -> None:
     assert list(supervisor.drift) == ["left", "right"]
 
 
+def test_a_removed_key_is_forgotten_at_once() -> None:
+    supervisor, _ = supervised()
+    for name in ("left", "right"):
+        supervisor.read(Sender(name.encode(), holder_of(name)), report_of(name), 0.0)
+    supervisor.forget([holder_of("left").key])
+    assert [node.name for node in supervisor.view.nodes] == list(supervisor.drift) == ["right"]
+
+
 def test_a_flood_pushes_out_only_its_own_entries() -> None:
     log = FairLog[int](max_entries=7)
     for number, device in enumerate(["a", "b", "a", *["liar"] * 100, "b"]):

@@ -267,7 +267,8 @@ def test_a_removed_machine_hears_why_it_gets_no_status(site: Site) -> None:
     with changing_members(site.folder) as members:
         members.remove("pi")
     site.registry.changes()
-    assert site.registry.refusal(Holder(name="pi", key=site.keys["pi"].public, roles=("invited",)), StatusQuery(request_id=0)) == REMOVED
+    for role in ("invited", "peer"):  # the keyring follows a moment later
+        assert site.registry.refusal(Holder(name="pi", key=site.keys["pi"].public, roles=(role,)), StatusQuery(request_id=0)) == REMOVED
 
 
 def test_edges_are_found_by_name_as_other_machines_reach_them(site: Site) -> None:

@@ -12,7 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.errors import DrlctlError, PeerLost
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.transport.sockets import Context, port_of
+from drlctl.serving.site.machine import join, own_key
+from drlctl.serving.site.tokens import Token
 from drlctl.system.client import Client
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 
@@ -59,6 +63,20 @@ def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
     assert "has random weights" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_of_this_site", [True, False])
+def test_an_unknown_token_does_not_wait_for_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_of_this_site: bool) -> None:
+    monkeypatch.setattr("drlctl.serving.site.machine.ANSWER_S", 3600.0)
+    monkeypatch.setattr("drlctl.serving.site.machine.GLANCE_S", 0.0)
+    monkeypatch.setattr("drlctl.runtime.transport.guard.HANDSHAKE_S", 0.0)
+    own = own_key(tmp_path / "site")
+    controller = bytes.fromhex((own if is_of_this_site else OwnKey(new_seed())).public)
+    with Context(str(tmp_path / "site" / "keys")) as context, contextlib.closing(context.router()) as router:
+        token = Token("device", controller, ("127.0.0.2", "127.0.0.1"), port_of(router.address), new_seed())
+        with pytest.raises(PeerLost, match=r"of 127\.0\.0\.1 is open, but no controller there knows this token"):
+            join(tmp_path / "machine", token, "pi")
+
+
 @pytest.mark.timed
 @pytest.mark.usefixtures("digits_model")
 def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Path) -> None:
@@ -79,6 +97,7 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         until(lambda: computes(client, "fp32 x2 d2-e5"), LIMIT_S)
         status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
         assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["pi", "box", "big"]
+        assert "refused a connection" not in (edge / "log").read_text()
         assert "answer      7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
         assert "ask on a device" in run_cli("infer", str(SEVEN), env=environment(edge)).stderr
 
@@ -86,6 +105,8 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         assert (thief.returncode, "was used by pi" in thief.stderr) == (65, True), thief.stderr
 
         assert run_cli("remove", "pi", env=environment(edge)).returncode == 0
+        status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
+        assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["box", "big"]
         until(lambda: "was removed" in (device / "log").read_text(), LIMIT_S)
         until(lambda: not computes(client, "fp32 x2 d2-e7"), LIMIT_S)
 
