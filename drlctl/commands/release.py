@@ -29,6 +29,9 @@ def command(
             autocompletion=complete_bundle,
         ),
     ] = None,
+    remove: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="A model that the site no longer serves; may be repeated [default: none].")
+    ] = None,
     trial: Annotated[bool, typer.Option("--trial/--no-trial", help="Try it on a quarter of the requests first.")] = True,
     wait: WaitOption = True,
     site: SiteOption = None,
@@ -39,7 +42,7 @@ def command(
     Run it on the controller's host.  The nodes fetch the release while they serve.  When they all hold it, a quarter of the requests
     tries it.  It is withdrawn if failures or cost rise, and then the exit code is 1.  Ctrl-C ends only the waiting.
 
-    Without MODEL and --bundle, it lists the releases.  `drlctl rollback` goes back.
+    Without MODEL, --bundle and --remove, it lists the releases.  `drlctl rollback` goes back.
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
@@ -48,15 +51,17 @@ def command(
     from drlctl.serving.site.releases import publish, site_key
     from drlctl.workflows.releasing import policy_for
 
+    if remove and trial and (models or bundle):
+        raise typer.BadParameter("a removal has no trial; release the rest first, or give --no-trial", param_hint="--remove")
     site = site or site_dir()
     site_key(site)
-    if not models and bundle is None:
+    if not (models or bundle or remove):
         print_releases(site, as_json)
         return
     folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in models or ()]
-    policy = load_bundle(bundle) if bundle is not None else policy_for(site, folders)
+    policy = load_bundle(bundle) if bundle is not None else policy_for(site, folders, remove or ())
     if bundle is None and policy is not None:
         note("the generalist decides for this version; `drlctl train` makes a policy of its own")
-    release, order = publish(site, folders, policy, "trial" if trial else "direct")
+    release, order = publish(site, folders, policy, "trial" if trial else "direct", remove or ())
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait, as_json)

@@ -33,8 +33,8 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
     rollout: RolloutView
 
 
-def policy_for(site: Path, model_dirs: Sequence[Path]) -> Bundle | None:
-    """The policy of a release of these models, if the operator names none.
+def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = ()) -> Bundle | None:
+    """The policy of a release of these models, if the operator names none.  `removed`: names of models that the site gives up.
 
     None if the site's present policy still fits; else the generalist.  Raises UnknownModel and InvalidRelease.
     """
@@ -46,7 +46,7 @@ def policy_for(site: Path, model_dirs: Sequence[Path]) -> Bundle | None:
         manifest = load_manifest(model_dir)
         if manifest.model == decided.model and not decided.fits_version(manifest.version):
             return generalist_bundle(model_dir)
-    return None
+    return generalist_bundle(model_dirs[0]) if model_dirs and decided.model in removed else None
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:

@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.release import (
     write_release,
 )
 from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
-from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored
+from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, unknown_name
 from drlctl.runtime.files import locked, read_json, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
@@ -235,10 +235,12 @@ def site_key(site: Path) -> OwnKey:
     return Keyring(site / "keys").own
 
 
-def publish(site: Path, model_dirs: Sequence[Path], bundle: Bundle | None, way: Way = "trial") -> tuple[Release, Order]:
+def publish(
+    site: Path, model_dirs: Sequence[Path], bundle: Bundle | None, way: Way = "trial", removed: Sequence[str] = ()
+) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
 
-    It has the models in these folders, and the other models of the release in use.  `bundle`: None to keep the policy.
+    It has the models in these folders, and those of the release in use that are not `removed`.  `bundle`: None to keep the policy.
     Raises InvalidConfig for a site without keys, UnknownModel, InvalidBundle if the policy fits no model, InvalidRelease, NotStored.
     """
     key = site_key(site)
@@ -248,13 +250,15 @@ def publish(site: Path, model_dirs: Sequence[Path], bundle: Bundle | None, way: 
         added = [folder.add_model(model_dir) for model_dir in model_dirs]
         if len({one.model for one in added}) < len(added):
             raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
-        models = {one.model: one for one in (*(present.models if present is not None else ()), *added)}
+        models = {one.model: one for one in (*_without(present.models if present is not None else (), removed), *added)}
         if bundle is None:
             if present is None:
                 raise InvalidRelease(f"{site} has no release yet, so this one needs a model and a bundle")
             bundle = folder.bundle(present)
         if (name := bundle.manifest.cost_model.model) not in models:
-            raise InvalidRelease(f"the bundle is for model {name!r}, but the release has {', '.join(models) or 'no model'}")
+            fix = f"; name the model that gets a policy in its place: `drlctl release MODEL --remove {name} --no-trial`"
+            has = ", ".join(models) or "no model"
+            raise InvalidRelease(f"the policy is for model {name!r}, but the release has {has}{fix if name in removed else ''}")
         bundle.check_built(folder.manifest(models[name]))
         release = folder.add("operator", list(models.values()), bundle, key, present.moves if present is not None else ()).release
         return release, folder.order(release.number, way)
@@ -275,6 +279,14 @@ def publish_move(site: Path, move: ReleasedMove) -> tuple[Release, Order]:
         others = [one for one in present.moves if one.source not in (move.source, move.target)]
         release = folder.add("operator", present.models, folder.bundle(present), key, [*others, move]).release
         return release, folder.order(release.number, "direct")
+
+
+def _without(models: Sequence[ReleasedModel], removed: Sequence[str]) -> list[ReleasedModel]:
+    names = [one.model for one in models]
+    for name in removed:
+        if name not in names:
+            raise InvalidRelease(unknown_name("model of the site", name, names))
+    return [one for one in models if one.model not in removed]
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:

@@ -45,6 +45,8 @@ SETTINGS = (
     "workload.max_similarity",
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""
+NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("difficulty", "handover", "model_memory_bytes"))
+"""Keys among them with which the nodes of a site would not start."""
 
 
 def scenario_of(settings: Sequence[str]) -> Scenario:
@@ -52,6 +54,8 @@ def scenario_of(settings: Sequence[str]) -> Scenario:
     for setting in settings:
         if not setting.startswith(SETTINGS):
             raise InvalidConfig(f"a site's settings begin with {', '.join(SETTINGS)}; got {setting[:100]!r}")
+        if setting.startswith(NOT_IN_A_SITE):
+            raise InvalidConfig(f"a site cannot have {setting[:100]!r}; that needs nodes that you start with `drlctl node`")
     return load_scenario("local", settings=settings)
 
 
@@ -65,6 +69,7 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
     """The configuration of a machine's node.  Raises InvalidConfig.
 
     A device finds its edges in its keyring, so they may change while it runs.  An edge uses the cloud that has joined first.
+    A node needs no settings of the tiers below, so it does not start again when those change.
     """
     membership = machine.membership
     is_device = membership.tier == "device"
@@ -81,7 +86,9 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
         controller=machine.controller,
         store_dir=str(folder / "files"),
     )
-    return in_scenario(given, scenario_of(membership.settings), providers=machine.options.providers or (), released=True)
+    below = tuple(f"topology.{tier}." for tier in TIERS[: TIERS.index(membership.tier)])
+    settings = [setting for setting in membership.settings if not setting.startswith(below)]
+    return in_scenario(given, scenario_of(settings), providers=machine.options.providers or (), released=True)
 
 
 def http_address(machine: Machine) -> str:

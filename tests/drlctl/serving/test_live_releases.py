@@ -254,6 +254,24 @@ def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site:
     folder.check_files(folder.read(3))
 
 
+def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: RunHere) -> None:
+    def release(*arguments: str) -> str:
+        """The models of the new release, and that of its policy; or else the error."""
+        done = run_here("release", *arguments, "--no-wait", "--site", str(site), cwd=site)
+        if done.returncode:
+            return done.stderr
+        folder = ReleaseFolder(site)
+        made = folder.read(folder.present()).release
+        return f"{' '.join(made.versions)}: {folder.bundle(made).manifest.cost_model.model}"
+
+    assert release(str(digits_model)) == "net digits-cnn: net"
+    assert release("--remove", "digits-cnn") == "net: net"
+    assert "unknown model of the site 'digits-cnn'" in release("--remove", "digits-cnn")
+    assert "`drlctl release MODEL --remove net --no-trial`" in release("--remove", "net")
+    assert "a removal has no trial" in release(str(digits_model), "--remove", "net")
+    assert release(str(digits_model), "--remove", "net", "--no-trial") == "digits-cnn: digits-cnn"
+
+
 def test_a_changed_release_is_refused(site: Path) -> None:
     path = site / "releases" / "1.json"
     signers = Keyring(site / "keys").signers()

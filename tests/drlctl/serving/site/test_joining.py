@@ -13,7 +13,18 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import Holder, Keyring, allow, read_allowed, revoke
-from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, NodeReport, Place, Refused, ReleaseView, StatusQuery, Tier
+from drlctl.runtime.messages import (
+    TIERS,
+    JoinQuery,
+    Membership,
+    MembershipQuery,
+    NodeReport,
+    Place,
+    Refused,
+    ReleaseView,
+    StatusQuery,
+    Tier,
+)
 from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
 from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
 from drlctl.serving.site.registry import REMOVED, Registry
@@ -219,6 +230,22 @@ def test_a_controller_cannot_make_a_machine_name_files_or_networks(tmp_path: Pat
     membership = Membership(name="pi", tier="device", settings=(setting,))
     with pytest.raises(InvalidConfig):
         node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
+
+
+@pytest.mark.parametrize("setting", ["device.difficulty=true", "edge.handover.margin_s=1", "cloud.model_memory_bytes=1000"])
+def test_a_site_keeps_no_setting_with_which_a_node_would_not_start(site: Site, setting: str) -> None:
+    with pytest.raises(InvalidConfig, match="a site cannot have"):
+        prepare_site(site.folder, settings=[f"topology.{setting}"])
+    assert read_members(site.folder).settings == ()
+
+
+@pytest.mark.parametrize(("changed", "restarted"), [("device", ["device"]), ("edge", ["device", "edge"]), ("cloud", list(TIERS))])
+def test_a_setting_changes_no_node_above_its_tier(tmp_path: Path, changed: Tier, restarted: list[Tier]) -> None:
+    def config(tier: Tier, *settings: str) -> object:
+        membership = Membership(name="one", tier=tier, settings=settings)
+        return node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
+
+    assert [tier for tier in TIERS if config(tier, f"topology.{changed}.cores=3") != config(tier)] == restarted
 
 
 def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) -> None:
