@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 
-from benchmarks.echo import Echo
+from benchmarks.echo import Echo, dealer_times_s
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, save_bundle
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
@@ -26,7 +26,7 @@ from drlctl.runtime.messages import LinkView, NodeView, Observation
 from drlctl.runtime.node.launch import Process
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller
+from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.decisions import GuardedPolicy, prepare
 
 ROUNDS, REPEATS = 20, 200
@@ -85,19 +85,6 @@ def decision_times_s(controller: GuardedPolicy, request: list[bytes | memoryview
     return times
 
 
-def daemon_times_s(dealer: Dealer, poller: Poller, request: list[bytes | memoryview], repeats: int) -> list[float]:
-    """Round-trip times to the daemon."""
-    times = []
-    for _ in range(repeats):
-        started_s = time.perf_counter()
-        while not dealer.send(request):
-            poller.wait(0.01)  # not connected yet
-        while dealer.recv() is None:
-            poller.wait(1.0)
-        times.append(time.perf_counter() - started_s)
-    return times
-
-
 def main() -> None:
     bundle, request = random_bundle(), to_frames(busy_observation())
     controller = GuardedPolicy(prepare(bundle))
@@ -112,13 +99,12 @@ def main() -> None:
         try:
             with Echo(len(reply[0])) as echo, Context() as context:
                 dealer = context.dealer(str(process.ready["address"]))
-                poller = Poller([dealer])
-                daemon_times_s(dealer, poller, request, REPEATS)
+                dealer_times_s(dealer, request, REPEATS)
                 echoes, decisions, daemons = [], [], []
                 for _ in range(ROUNDS):
                     echoes.append(echo.round_trips_s([len(request[0])], REPEATS))
                     decisions.append(decision_times_s(controller, request, REPEATS))
-                    daemons.append(daemon_times_s(dealer, poller, request, REPEATS))
+                    daemons.append(dealer_times_s(dealer, request, REPEATS))
                 dealer.close()
             show("raw echo", echoes)
             show("decode, decide, encode", decisions)

@@ -6,8 +6,12 @@ import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 
 import zmq
+
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.sockets import Dealer, Poller
 
 
 class Echo:
@@ -56,6 +60,20 @@ class Echo:
         self._process.wait()
         assert self._process.stdout is not None
         self._process.stdout.close()
+
+
+def dealer_times_s(dealer: Dealer, request: Sequence[Frame], repeats: int) -> list[float]:
+    """Seconds of each round trip through drlctl's own socket."""
+    poller = Poller([dealer])
+    times = []
+    for _ in range(repeats):
+        started_s = time.perf_counter()
+        while not dealer.send(request):
+            poller.wait(0.01)  # not connected yet
+        while dealer.recv() is None:
+            poller.wait(1.0)
+        times.append(time.perf_counter() - started_s)
+    return times
 
 
 def serve(reply_bytes: int) -> None:

@@ -10,11 +10,11 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from benchmarks.echo import dealer_times_s
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
 
@@ -25,15 +25,7 @@ ANSWER = bytes(100)
 
 def round_trips_s(dealer: Dealer, num_bytes: int) -> float:
     """Median time of a request and its answer."""
-    poller, request, times = Poller([dealer]), [ANSWER, bytes(num_bytes)], []
-    for _ in range(REPEATS):
-        began_s = time.perf_counter()
-        while not dealer.send(request):
-            poller.wait(0.01)  # not connected yet
-        while dealer.recv() is None:
-            poller.wait(1.0)
-        times.append(time.perf_counter() - began_s)
-    return statistics.median(times)
+    return statistics.median(dealer_times_s(dealer, [ANSWER, bytes(num_bytes)], REPEATS))
 
 
 @contextmanager

@@ -8,8 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +21,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
+from tests.runtime.live_helpers import wait_until
 
 START_LIMIT_S = 30.0
 ANSWER_LIMIT_S = 10.0
@@ -40,11 +39,7 @@ def run_cli(
 
 def until(condition: Callable[[], bool], limit_s: float = ANSWER_LIMIT_S) -> None:
     """Wait for a condition, failing after a time limit."""
-    deadline_s = time.monotonic() + limit_s
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline_s, "the condition did not come true in time"
-        pause.wait(0.005)
+    wait_until(condition, "the condition", limit_s)
 
 
 def page(url: str) -> tuple[int, str]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import threading
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,6 +44,7 @@ from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
 from tests.drlctl.serving.world import rule_bundle
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
+from tests.runtime.node.test_process import serving
 
 pytestmark = pytest.mark.slow
 
@@ -79,8 +78,9 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
     return tmp_path / "site"
 
 
-@contextlib.contextmanager
-def joined(site: Path, tier: str, controller: str, upstream: str = "", name: str = "", **more: Any) -> Iterator[NodeLoop]:
+def joined(
+    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", **more: Any
+) -> contextlib.AbstractContextManager[NodeLoop]:
     config = NodeConfig(
         name=name or tier,
         tier=tier,
@@ -90,14 +90,7 @@ def joined(site: Path, tier: str, controller: str, upstream: str = "", name: str
         store_dir=str(site.parent / tier),
         **more,
     )
-    with NodeLoop(config, policies=DeviceBundles(keys=site / "keys")) as node:
-        thread = threading.Thread(target=node.run)
-        thread.start()
-        try:
-            yield node
-        finally:
-            node.stop()
-            thread.join()
+    return serving(config, DeviceBundles(keys=site / "keys"))
 
 
 def red_picture() -> bytes:

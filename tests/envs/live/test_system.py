@@ -30,6 +30,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, FitJob, Outcome, Submit, TauSpec
 from drlctl.runtime.profiling.inspection import profile_difficulty
 from tests.envs.profiles import looking
+from tests.runtime.live_helpers import wait_until
 
 pytestmark = pytest.mark.timed
 
@@ -80,7 +81,7 @@ def test_the_world_goes_on_while_the_agent_thinks(live: LiveSystem) -> None:
     """If the agent decides too late, the device uses its fallback, and these requests count as well."""
     step = live.reset(3)
     outcomes = list(step.outcomes)
-    threading.Event().wait(0.4)
+    wait_until(lambda: len(outcomes) + len(live._ended) >= 5, "five answers without a decision")
     while step.observation is not None:
         step = live.execute(Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2))
         outcomes += step.outcomes

@@ -18,6 +18,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import NodeLoop
+from drlctl.runtime.protocol.policy import PolicyStore
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -56,9 +57,9 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
 
 
 @contextmanager
-def serving(config: NodeConfig) -> Iterator[NodeLoop]:
+def serving(config: NodeConfig, policies: PolicyStore | None = None) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
-    with NodeLoop(config) as node:
+    with NodeLoop(config, policies=policies) as node:
         thread = threading.Thread(target=node.run, name="node")
         thread.start()
         try:

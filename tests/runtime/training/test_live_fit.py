@@ -11,6 +11,7 @@ import pytest
 from drlctl.runtime.errors import InvalidInput, RoundFailed
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
+from tests.runtime.live_helpers import wait_until
 from tests.runtime.training.live import open_session
 
 pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
@@ -26,6 +27,7 @@ JOB = FitJob(
     round_deadline_s=10.0,
     max_failed_rounds=5,
 )
+MASKED = msgspec.structs.replace(JOB, secure_aggregation=True, compressor="identity")
 
 
 def test_what_no_node_can_do_is_refused_with_its_reason(cluster: RunningNodes) -> None:
@@ -90,23 +92,32 @@ def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path
 
 
 @pytest.mark.slow
+def test_masked_rounds_of_three_are_unmasked(cluster: RunningNodes) -> None:
+    """The record has the cost of masking."""
+    job = msgspec.structs.replace(MASKED, name="masked", rounds=1, round_deadline_s=100.0, step_deadline_s=30.0)
+    with open_session(cluster, job) as session:
+        session.start()
+        (record,) = session.run(timeout_s=120.0).records
+    assert record.clients == ("device", "device-1", "device-2")
+    assert record.masking is not None
+    assert min(record.masking.up_bytes, record.masking.down_bytes) > 500
+    assert record.masking.exchange_s > 0 < record.masking.reveal_s
+
+
+@pytest.mark.slow
 def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
-    """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason."""
-    changes = {"secure_aggregation": True, "rounds": 1000, "round_deadline_s": 6.0, "step_deadline_s": 2.0, "max_failed_rounds": 2}
-    job = msgspec.structs.replace(JOB, name="masked", compressor="identity", **changes)
-    records: list[RoundRecord] = []
+    """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason.
+
+    The deadlines are short, so that the job fails soon. A busy host may miss them, so the test needs no round to succeed.
+    """
+    job = msgspec.structs.replace(MASKED, name="killed", rounds=1000, round_deadline_s=4.0, step_deadline_s=2.0, max_failed_rounds=2)
 
     def on_record(record: RoundRecord, report: FitReport) -> None:
-        records.append(record)
-        cluster.processes["device-2"].signal(signal.SIGKILL)
+        assert record.clients == ("device", "device-1", "device-2")
 
     with open_session(cluster, job) as session:
         session.start()
+        wait_until(lambda: session.report().phase != "joining", "the first round")
+        cluster.processes["device-2"].signal(signal.SIGKILL)
         with pytest.raises(RoundFailed, match="secure aggregation failed: too_few_keys"):
             session.run(on_record, timeout_s=120.0)
-    assert records
-    for record in records:
-        assert record.clients == ("device", "device-1", "device-2")
-        assert record.masking is not None
-        assert min(record.masking.up_bytes, record.masking.down_bytes) > 500
-        assert record.masking.exchange_s > 0 < record.masking.reveal_s
