@@ -8,7 +8,6 @@ one thread and with several, and in two versions of a model. Other weights are s
 from __future__ import annotations
 
 import hashlib
-import math
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -51,7 +50,7 @@ def num_bytes(value: ort.OrtValue) -> int:
 def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
     """Optimise a graph as a session with these options would, which have its weights. It changes the options.
 
-    Raises OSError without room for temporary files, and the errors of ONNX Runtime.
+    Raises OSError without room for temporary files, ValueError for weights that cannot be read, and the errors of ONNX Runtime.
     """
     import onnx  # 11 MB, which other nodes save
 
@@ -69,11 +68,17 @@ def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
         for tensor in graph.initializer:
             if place := {entry.key: entry.value for entry in tensor.external_data}:
                 dtype = onnx.helper.tensor_dtype_to_np_dtype(tensor.data_type)
-                values = np.fromfile(weights_path, dtype, math.prod(tensor.dims), offset=int(place.get("offset", 0)))
-                weights[tensor.name] = values.reshape(tuple(tensor.dims))
+                weights[tensor.name] = _read(weights_path, place, dtype).reshape(tuple(tensor.dims))
     shared = {name: _the_one_copy(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
     others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
     return OptimisedGraph(optimised, shared | others, shared)
+
+
+def _read(path: Path, place: Mapping[str, str], dtype: np.dtype) -> np.ndarray:
+    """The values at a place of ONNX's external data."""
+    if place["location"] != path.name:
+        raise ValueError(f"expected optimised weights in {path.name!r}, got {place['location'][:100]!r}")
+    return np.fromfile(path, np.uint8, int(place["length"]), offset=int(place.get("offset", 0))).view(dtype)
 
 
 def _the_one_copy(array: np.ndarray) -> ort.OrtValue:
