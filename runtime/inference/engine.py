@@ -125,6 +125,8 @@ class Engine:
             self._runners.pop((variant, start, stop, exit), None)
             if all(loaded[0] != variant for loaded in self._runners):
                 self._weights.pop(variant, None)
+            elif variant in self._weights and (optimised := self._weights[variant].optimised):
+                optimised.clear()
 
     def run(self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Compute stages [start, stop) and the head of `exit`, if any: tensors of cut `start` -> tensors of cut `stop`, or [logits].
