@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import cache_dir, models_dir
+from drlctl.runtime.models.added.fitted_spec import fitted_spec
+from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
 from drlctl.runtime.models.recipes import RECIPES
 from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
@@ -63,6 +66,23 @@ def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | N
     directory = _ensure_in(models_dir(cache), spec, cache, progress)
     register(spec, cache, directory)
     return directory
+
+
+class NewVersion(NamedTuple):
+    """A built version of a model.  `register(spec, folder=folder)` lets the model's name point to it."""
+
+    spec: ModelSpec
+    folder: Path
+
+
+def build_version(name: str, weights: Path, classes: Sequence[str], progress: Progress | None = None) -> NewVersion:
+    """Build a version of a model from the result of a training job, with the preprocessing, variants and exits that the model has.
+
+    `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.
+    Raises InvalidModel for weights that do not fit, and like `find_spec`, `fitted_spec` and `ensure_model`.
+    """
+    spec = fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors")), classes)
+    return NewVersion(spec, _ensure_in(models_dir(), spec, None, progress))
 
 
 def find_model(name: str, cache: Path | None = None) -> Path | None:

@@ -11,20 +11,19 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import onnxruntime
-import torch
 from safetensors.torch import save as save_state
-from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, TensorSpec
+from drlctl.runtime.models.added.fitted_spec import fitted_spec
 from drlctl.runtime.models.building.from_torch import build
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
-from drlctl.runtime.models.learn.trained_network import ListedLogits
 from drlctl.runtime.models.networks.factories import taken_arguments
+from drlctl.runtime.models.networks.state_dicts import find_state
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.common import flat
@@ -78,13 +77,17 @@ def export_job(job: FitJob, weights: np.ndarray, name: str, directory: Path, pro
     Raises InvalidTensor for weights of another network, InvalidConfig and InvalidModel for a network that cannot be served, OSError.
     """
     onnxruntime.set_default_logger_severity(ERRORS_ONLY)
-    spec = job_spec(job, name)
-    network = make_job_network(job).eval()
-    flat.from_vector(network, weights)
     trained = directory.with_name(f"{directory.name}.safetensors")
-    directory.mkdir(parents=True)
-    write_atomically(trained, save_state(_as_trained(network, torch.zeros(spec.input.shape, dtype=torch.uint8))))
-    build(spec, directory, trained, progress)
+    write_state(job, weights, trained)
+    directory.mkdir()
+    build(fitted_spec(job_spec(job, name), trained, load_dataset(job.data.source).classes), directory, trained, progress)
+
+
+def write_state(job: FitJob, weights: np.ndarray, path: Path) -> None:
+    """Write the state dict of the job's network with weights float32 [P], as safetensors.  Raises InvalidTensor and OSError."""
+    network = make_job_network(job)
+    flat.from_vector(network, weights)
+    write_atomically(path, save_state(find_state(network.state_dict(), path)))
 
 
 def share_references(directories: Sequence[Path]) -> None:
@@ -96,10 +99,3 @@ def share_references(directories: Sequence[Path]) -> None:
             manifest.variants[SERVED_VARIANT], stage_reference_s=times.stage_reference_s, head_reference_s=times.head_reference_s
         )
         write_manifest(msgspec.structs.replace(manifest, variants={SERVED_VARIANT: info}), directory)
-
-
-def _as_trained(network: nn.Module, example: torch.Tensor) -> dict[str, torch.Tensor]:
-    """The state dict in the builder's format, of a network that returns a list of logits."""
-    with torch.no_grad():
-        listed = network if isinstance(network(example), list) else ListedLogits(network)
-    return {name: value.clone(memory_format=torch.contiguous_format) for name, value in listed.state_dict().items()}

@@ -6,11 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 
+from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
 from drlctl.runtime.models.building.comparison import Tensors
+from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.export import export_graph, in_pytorch
@@ -40,6 +43,9 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
     """
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
+    if spec.fitted_classes:
+        spec, splits = _with_fitted_labels(spec, classes, splits)
+        classes = spec.fitted_classes
     train = splits["train"]
     convert = converter(spec)
     inputs = convert(train.inputs(0))
@@ -56,6 +62,20 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
                 forms[name] = form._replace(model=add_graph_exits(form.model, train, spec.num_exits, len(classes)))
         original = Original(forms, in_pytorch(networks[DENSE]), convert)
         write_model(spec, original, classes, splits, directory, lambda phase, done: progress(phase, share + (1 - share) * done))
+
+
+def _with_fitted_labels(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
+    """The examples of a data set with these `classes`, labelled with those of the training job.  A note says if its network did that."""
+    if not spec.has_labels:
+        return spec, splits
+    if (same := renumbered(splits, classes, spec.fitted_classes)) is not None:
+        return spec, same
+    convert = converter(spec)
+    network = in_pytorch(untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0))))
+    output = spec.reading.outputs[0] if spec.is_untouched and not spec.has_exits else -1
+    with one_thread():
+        labelled = labelled_by(lambda inputs: list(network(convert(inputs)).values())[output], splits)
+    return replace(spec, notes=tuple(dict.fromkeys((*spec.notes, AGREEMENT)))), labelled
 
 
 def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors) -> Exported:
@@ -83,7 +103,7 @@ def check_buildable(spec: ModelSpec) -> None:
     classes, splits = examples_of(spec, NUM_TRIAL_IMAGES)
     inputs = splits["train"].inputs(0)
     with one_thread():
-        network = untrained_network(spec, len(classes), inputs)
+        network = untrained_network(spec, len(spec.fitted_classes or classes), inputs)
         model = export_network(spec, network, inputs).model
         check_forms(spec, network, torch.from_numpy(inputs[0]))
     if spec.num_exits and len(model.graph.output) == 1:

@@ -23,7 +23,7 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Example, KeywordInputs, Untraceable, check_outputs, name_tensors
 from drlctl.runtime.models.learn.train import seeded, train_network
-from drlctl.runtime.models.learn.transfer import freeze_start, replace_head
+from drlctl.runtime.models.learn.transfer import freeze_start, only_new_layers, replace_head, resize_heads
 from drlctl.runtime.models.networks.factories import call_factory, make_network
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.networks.state_dicts import with_names_of
@@ -70,13 +70,17 @@ def own_network(spec: ModelSpec) -> nn.Module:
 def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Callable[[float], None]) -> nn.Module:
     """The trained network.  Its weights are loaded from the file `weights_path`; if that does not exist, they are trained and stored there.
 
-    With 0 epochs, it is the network of the factory with the specification's weights.
+    With 0 epochs, it is the network of the factory with the specification's weights.  After a training job, only added exits are trained.
 
     Raises InvalidModel if the file has the weights of another network.  Other errors as for `trainable_network`.
     """
     with seeded(spec.fit.seed):  # also for stored weights, because the factory may draw random values that are not in the state dict
         network = trainable_network(spec, num_classes, torch.from_numpy(train.images[0])).eval()
-        if weights_path.is_file():
+        if spec.fitted_classes:
+            with only_new_layers(network):
+                if any(parameter.requires_grad for parameter in network.parameters()):
+                    train_network(network, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
+        elif weights_path.is_file():
             try:
                 network.load_state_dict(load_state(weights_path.read_bytes()))
             except (SafetensorError, RuntimeError) as exc:
@@ -100,7 +104,8 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
         network = _with_weights(spec, network)
     if spec.new_head:
         freeze_start(network.eval(), example.to(torch.float32), spec.fit.frozen_share if width == 1.0 else 0.0)
-        replace_head(network, example.to(torch.float32), num_classes)
+        if width != 1.0 or not spec.fitted_classes:
+            replace_head(network, example.to(torch.float32), num_classes)
     network = _with_exits(spec, network, example)
     check_outputs(network.eval(), example)
     with torch.no_grad():
@@ -121,7 +126,10 @@ def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
     if spec.weights is None:
         return network
     try:
-        network.load_state_dict(with_names_of(network, load_state(Path(spec.weights).read_bytes())))
+        state = with_names_of(network, load_state(Path(spec.weights).read_bytes()))
+        if spec.fitted_classes:
+            resize_heads(network, state, len(spec.fitted_classes))
+        network.load_state_dict(state)
     except (OSError, SafetensorError, RuntimeError) as exc:
         raise InvalidModel(f"the weights do not fit the network of {spec.factory}: {exc}") from exc
     return network

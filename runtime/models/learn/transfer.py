@@ -6,7 +6,8 @@ Frozen layers need no gradients, so ONNX Runtime computes them, which takes a qu
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -33,13 +34,22 @@ def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> N
     if size is None or not layers:
         raise InvalidModel(f"{type(network).__name__} must return the logits [N, K] of a linear layer to be trained for other classes")
     name, old = layers[-1]
-    new: nn.Module
+    network.set_submodule(name, mark_new(_with_outputs(old, num_classes)))
+
+
+def resize_heads(network: nn.Module, state: Mapping[str, torch.Tensor], num_classes: int) -> None:
+    """Replace each layer that has `num_classes` outputs in the state dict, and another number in the network, by an untrained one."""
+    for name, layer in list(network.named_modules()):
+        weight = state.get(f"{name}.weight")
+        if weight is not None and weight.shape[:1] == (num_classes,) and _num_outputs(layer) not in (0, num_classes):
+            network.set_submodule(name, _with_outputs(layer, num_classes, has_bias=f"{name}.bias" in state))
+
+
+def _with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> nn.Module:
     if isinstance(old, nn.Linear):
-        new = nn.Linear(old.in_features, num_classes)
-    else:
-        assert isinstance(old, nn.Conv2d)
-        new = nn.Conv2d(old.in_channels, num_classes, old.kernel_size, old.stride, old.padding)  # type: ignore[arg-type]  # torch's own
-    network.set_submodule(name, mark_new(new))
+        return nn.Linear(old.in_features, num_outputs, bias=has_bias)
+    assert isinstance(old, nn.Conv2d)
+    return nn.Conv2d(old.in_channels, num_outputs, old.kernel_size, old.stride, old.padding, bias=has_bias)  # type: ignore[arg-type]  # torch's own
 
 
 def mark_new(layer: nn.Module) -> nn.Module:
@@ -47,6 +57,19 @@ def mark_new(layer: nn.Module) -> nn.Module:
     for parameter in layer.parameters():
         parameter.is_new = True  # type: ignore[attr-defined]  # torch keeps attributes, but not in copies
     return layer
+
+
+@contextmanager
+def only_new_layers(network: nn.Module) -> Iterator[None]:
+    """Freeze all layers but those of `mark_new`, until the end of the block."""
+    old = [parameter for parameter in network.parameters() if parameter.requires_grad and not getattr(parameter, "is_new", False)]
+    for parameter in old:
+        parameter.requires_grad_(False)
+    try:
+        yield
+    finally:
+        for parameter in old:
+            parameter.requires_grad_(True)
 
 
 def parameter_groups(network: nn.Module, learning_rate: float, new_layers_factor: float) -> list[dict[str, Any]]:

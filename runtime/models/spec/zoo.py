@@ -98,6 +98,9 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Weight of each exit in the training loss.  Empty: 1 each."""
     new_head: bool = False
     """Whether an untrained layer for the classes of the data replaces the network's last one."""
+    fitted_classes: tuple[str, ...] = ()
+    """The classes of a training job whose result `weights` is.  Then the network is not trained here, but its added exits and variants are.
+    `classes` still names those of the data set."""
     num_exits: int = 0
     """Number of early exits that are added to a network without any."""
     scale_pixels: bool = False

@@ -1,0 +1,48 @@
+"""The specification of a model's next version, whose weights a training job has fitted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.datasets import check_exists
+from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.zoo import ModelSpec
+
+ORIGIN = "training job"
+"""Of the names of the classes, in the description of a model."""
+
+
+def check_fittable(spec: ModelSpec) -> None:
+    """Raise InvalidModel for an ONNX file, and InvalidDataset if the data that calibrate the model's variants are gone."""
+    if spec.factory is None:
+        raise InvalidModel(f"{spec.name} is an ONNX file, which takes no PyTorch weights; add its PyTorch network with `drlctl models add`")
+    if spec.dataset is not None and spec.data_sha256 is not None:
+        check_exists(Path(spec.dataset))
+
+
+def fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> ModelSpec:
+    """The specification with other weights and classes.  Preprocessing, cuts, variants and exits stay.
+
+    `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.
+    Raises like `check_fittable`.
+    """
+    check_fittable(spec)
+    assert spec.factory is not None
+    outputs = list(spec.own_outputs)
+    if outputs and (shape := (logits := outputs[spec.reading.outputs[0]]).shape):
+        outputs[spec.reading.outputs[0]] = replace(logits, shape=(*shape[:1], len(classes), *shape[2:]))
+    return replace(
+        spec,
+        weights=str(weights),
+        fitted_classes=tuple(classes),
+        arguments=spec.arguments | ({"num_classes": len(classes)} if "num_classes" in spec.arguments else {}),
+        own_outputs=tuple(outputs),
+        num_exits=spec.num_exits if spec.has_labels else 0,  # without data, nothing could train them
+        origins=spec.origins | ({"classes": ORIGIN} if spec.origins else {}),
+        data_sha256=hash_data(Path(spec.dataset)) if spec.dataset and spec.data_sha256 else None,
+        code_sha256=hash_factory(spec.factory) if spec.code_sha256 else None,
+    )
