@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.live.remote import as_guest, find_nodes, on_running_nodes
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair, pair
@@ -34,24 +35,45 @@ def make_sim(scenario: AnyScenario = "congested", profile: AnyProfile = None, *,
     return OffloadEnv(EventSystem(scenario, profile, split=split), catalogued(scenario, profile, split), **options)
 
 
-def make_live(scenario: AnyScenario = "congested", profile: AnyProfile = None, *, split: str = "test", **options: Any) -> OffloadEnv:
-    """Make `drlctl/OffloadLive-v0`, an environment on real nodes.  It starts their processes, and `close` stops them.
+def make_live(
+    scenario: AnyScenario = "congested",
+    profile: AnyProfile = None,
+    *,
+    address: str = "",
+    insecure: bool = False,
+    waits: bool = True,
+    split: str = "test",
+    **options: Any,
+) -> OffloadEnv:
+    """Make `drlctl/OffloadLive-v0`, an environment on real nodes.  Without `address` it starts their processes, and `close` stops them.
 
-    Arguments and errors as for `make_sim`.  The observations contain predictions that are computed from the profile.
+    `address`: of a running device.  The environment is then one more client of it, without background load and training job.
+    `insecure`: allow an address of another host without a key.
+    `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
+    requests keep arriving, and the device's fallback decides them.
+    The observations contain predictions that are computed from the profile.  Other arguments and errors as for `make_sim`.  With `address`
+    it also raises PeerLost, NotAllowed, and UnknownModel for nodes with another model or version.
     """
     scenario, profile = resolve(scenario, profile)
+    if not address:
+        cost_model = catalogued(scenario, profile, "validation")
+        return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
+    scenario = on_running_nodes(scenario) if profile.of_running_nodes else as_guest(scenario)
     cost_model = catalogued(scenario, profile, "validation")
-    return OffloadEnv(launch_live(scenario, profile=profile, split=split), cost_model, **options)
+    nodes = find_nodes([address], scenario, insecure=insecure, profile=profile)
+    return OffloadEnv(nodes.system(scenario, profile, split, waits=waits), cost_model, **options)
 
 
-def make_live_devices(scenario: AnyScenario = "congested", profile: AnyProfile = None, *, split: str = "test") -> list[OffloadEnv]:
+def make_live_devices(
+    scenario: AnyScenario = "congested", profile: AnyProfile = None, *, waits: bool = True, split: str = "test"
+) -> list[OffloadEnv]:
     """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a common edge and cloud.
 
-    Arguments and errors as for `make_sim`.  Step each environment in its own thread.  Closing the first closes them all.
+    Arguments and errors as for `make_live`.  Step each environment in its own thread.  Closing the first closes them all.
     """
     scenario, profile = resolve(scenario, profile)
     cost_model = catalogued(scenario, profile, "validation")
-    first = launch_live(scenario, profile=profile, split=split)
+    first = launch_live(scenario, profile=profile, split=split, waits=waits)
     return [OffloadEnv(system, cost_model) for system in (first, *first.other_devices)]
 
 

@@ -85,6 +85,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     | `decision`, `request_id` | the decision of this step and its request |
     | `observation` | the next request's observation in physical units, an `Observation`; None after the last one |
     | `is_success` | share of the episode's ended requests that were answered in time |
+    | `waited_s` | time for which the live workload waited for this decision; 0 if it came in time, and in the simulator |
     | `error` | the reason of a truncation |
 
     ## Training job
@@ -159,7 +160,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             step = self._system.execute(decision)
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
             self._step = None
-            info |= {"error": str(exc), "outcomes": (), "reward_terms": dict(self._terms), "is_success": self._success()}
+            info |= {"error": str(exc), "outcomes": (), "reward_terms": dict(self._terms), "is_success": self._success(), "waited_s": 0.0}
             return self._observation(), 0.0, False, True, info
         outcomes = self._early + step.outcomes
         self._early = ()
@@ -168,6 +169,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self.cost_model.job is not None:
             terms[TRAINING_TERM] = -job_price(self.objective, JobProgress(step.loss_drop))
         info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._success(), "observation": step.observation}
+        info["waited_s"] = step.waited_s
         self._last = (decision, outcomes)
         self._show()
         observation = self._observation() if step.observation is None else self._encode(step.observation)

@@ -22,6 +22,8 @@ class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """Requests that ended since the last step, in the order in which they ended."""
     loss_drop: float = 0.0
     """Decrease of the training job's loss since the last step.  An episode's values sum to its first loss minus its last."""
+    waited_s: float = 0.0
+    """Time for which a live workload stood still since the last step, because the agent was late."""
 
 
 class System(Protocol):

@@ -248,3 +248,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def _batch_model(batching: BatchingConfig) -> str:
     return "the measured share" if batching.fixed_fraction is None else f"{batching.fixed_fraction:.0%}"
+
+
+def without_emulation(topology: Topology) -> Topology:
+    """The same tiers and links, none of them slowed down or delayed."""
+    real = {tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")}
+    links = {link: msgspec.structs.replace(getattr(topology, link), emulated=False) for link in ("uplink", "wan", "neighbour")}
+    return msgspec.structs.replace(topology, **real, **links)

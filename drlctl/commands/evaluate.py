@@ -98,13 +98,13 @@ def command(
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
+    from drlctl.envs.live.remote import find_nodes
     from drlctl.envs.scenario import load_scenario
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
     from drlctl.experiments.output.report import Report, Section
     from drlctl.experiments.output.tables import write_tables
     from drlctl.experiments.studies.policies.tables import scenarios_grid
     from drlctl.runtime.extras import require
-    from drlctl.system.remote import find_nodes
     from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair, with_evaluation
     from drlctl.workflows.comparison.policies import bundled_model
     from drlctl.workflows.comparison.simulation import evaluate_simulated, simulated_pair

@@ -142,9 +142,9 @@ def _of_running_nodes(
 ) -> None:
     """Write and print the profile of running nodes, and write their scenario."""
     from drlctl.agents.learned.hardware import hardware_of
+    from drlctl.envs.live.remote import find_nodes
     from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
     from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.system.remote import find_nodes
     from drlctl.workflows.profiles.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
 
     scenario, path = scenario_for_nodes(given, source, out)

@@ -21,19 +21,12 @@ from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.topology import without_emulation
 from drlctl.runtime.training.access import access_for
 from drlctl.system.state import RunningState, check_unpublished, remove_state, start_s, write_state
 
 NODE_ENTRY = "drlctl.serving.node"
 """The module that runs a node with a fallback policy."""
-
-
-def without_emulation(topology: Topology) -> Topology:
-    """The same tiers and links, none of them slowed down or delayed."""
-    real = {tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")}
-    links = {link: msgspec.structs.replace(getattr(topology, link), emulated=False) for link in ("uplink", "wan", "neighbour")}
-    return msgspec.structs.replace(topology, **real, **links)
 
 
 def in_scenario(

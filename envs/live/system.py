@@ -2,6 +2,7 @@
 
 A thread sends requests and receives outcomes while the agent computes.  The device sends an observation to this system, or to a daemon,
 for each decision.  If it gets no decision within `topology.decision_budget_s`, the device's fallback policy decides.
+That request counts, unless the workload waits for the agent (episode.py).
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.inputs import perturbed_picture
+from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
-from drlctl.envs.workload import BackgroundConfig, background_decision, background_work, draw_background, draw_requests
+from drlctl.envs.workload import BackgroundConfig, background_decision, background_work
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import CLASS
@@ -35,10 +37,10 @@ from drlctl.runtime.messages import (
     EpisodeStarted,
     Observation,
     Outcome,
+    ResumeEpisode,
     StartEpisode,
     Submit,
     TauSpec,
-    request_id_of,
 )
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.config import node_name
@@ -47,7 +49,6 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
@@ -61,56 +62,6 @@ MAX_STARTS = 3
 PERTURBED_CODEC = "jpeg90"
 """Encodes perturbed pictures that came as files."""
 SPIN_S = 1e-3
-EPISODE_BITS = 28
-"""Bits of an episode's number.  So wire ids are smaller than those of sessions (runtime/transport/session.py)."""
-
-
-class LiveEpisode:
-    """The schedule and the progress of a running episode."""
-
-    def __init__(self, scenario: Scenario, seed: int, number: int, examples: Examples) -> None:
-        self.requests = draw_requests(scenario.workload, seed, len(examples.labels))
-        self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
-        self.number = number
-        self.seed = seed
-        self._perturbation = scenario.workload.inputs
-        self._examples = examples
-        self.zero_s = 0.0
-        self.next_request = self.next_background = 0
-        self.num_ended = 0
-
-    @property
-    def over(self) -> bool:
-        """Whether every request has ended."""
-        return self.num_ended == len(self.requests.arrival_s)
-
-    def inputs(self, index: int) -> list[np.ndarray]:
-        """The tensors of a request."""
-        example = self.requests.example[index]
-        if not self.requests.perturbed[index]:
-            return self._examples.sent(example)
-        image, *others = self._examples.inputs(example)
-        perturbed = perturbed_picture(self._perturbation, self.seed, index, image)
-        if self._examples.file_bytes() is not None:
-            perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
-        return [perturbed, *others]
-
-    def wire_id(self, index: int) -> int:
-        """The id of a request on the wire, which is unique among the last 2^28 episodes."""
-        return (self.number << REQUEST_ID_BITS) | index
-
-    def index_of(self, wire_id: int) -> int | None:
-        """The index of a request from its id on the wire; None if it is of another episode."""
-        return wire_id & ((1 << REQUEST_ID_BITS) - 1) if wire_id >> REQUEST_ID_BITS == self.number else None
-
-    def next_at_s(self) -> float:
-        """Time of the next message on the caller's clock, or infinity."""
-        due = np.inf
-        if self.next_request < len(self.requests.arrival_s):
-            due = self.requests.arrival_s[self.next_request]
-        if self.next_background < len(self.background_s):
-            due = min(due, self.background_s[self.next_background])
-        return float(due) + self.zero_s
 
 
 class _EpisodeOrder(NamedTuple):
@@ -120,31 +71,23 @@ class _EpisodeOrder(NamedTuple):
     episode: LiveEpisode
 
 
-class _PendingDecision(NamedTuple):
-    """A request for which the device waits for a decision."""
-
-    observation: Observation
-    """Its `request_id` is the request's index in the episode."""
-    request_id: int
-    """The id on the wire, which the answer must repeat."""
-    at_s: float
-
-
 class LiveSystem:
     """A `System` that runs a scenario's workload on running nodes.  Leaving its `with` block closes it."""
 
     def __init__(
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
-        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False,
+        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False, waits: bool = False,
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
         `edge_address` receives the background load; empty for none.  `insecure`: as in Context.
         `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
+        `waits`: the workload waits for an agent that is late.
         """
         tiers = map(scenario.topology.tier, TIERS)
         self._is_guest = is_guest
+        self._waits = waits
         self._fresh = is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
         self.scenario = scenario
         self.job = job
@@ -159,14 +102,12 @@ class LiveSystem:
         self._version = manifest.version
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
-        self._pending: deque[_PendingDecision] = deque()
         self._ended: deque[Outcome] = deque()
         self._orders: deque[Decided | _EpisodeOrder] = deque()
         self._episode: LiveEpisode | None = None
         self._started_seed: int | None = None
         self._error: Exception | None = None
         self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
-        self._current: _PendingDecision | None = None
         self._closing = False
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(insecure=insecure))
@@ -200,16 +141,16 @@ class LiveSystem:
     def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> SystemStep:
         if self._is_guest:
             self._drain()
-        self._number = (self._number + 1) % (1 << EPISODE_BITS)
-        episode = LiveEpisode(self.scenario, seed, self._number, self._examples)
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
-            self._current = None
-            self._started_seed = None
+            self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
+            self._episode = self._started_seed = None  # an abandoned episode sends no more requests
+        episode = LiveEpisode(self.scenario, seed, self._number, len(self._examples.labels), waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
-        self._add_order(_EpisodeOrder(start=start, episode=episode))
+        self._orders.append(_EpisodeOrder(start=start, episode=episode))
+        self._waker.wake()
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
         return self.wait() if controller is None else SystemStep(observation=None, outcomes=())
 
@@ -222,11 +163,12 @@ class LiveSystem:
 
     def execute(self, decision: Decision) -> SystemStep:
         """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""
-        if self._current is None:
-            raise SystemFailure("no request awaits a decision; call reset first")
-        current = self._current
-        self._current = None
-        self._add_order(Decided(request_id=current.request_id, decision=decision))
+        with self._changed:
+            if self._episode is None or not self._episode.awaits_decision:
+                raise SystemFailure("no request awaits a decision; call reset first")
+            if (decided := self._episode.decide(decision, time.perf_counter())) is not None:
+                self._orders.append(decided)
+        self._waker.wake()
         return self.wait()
 
     def wait(self) -> SystemStep:
@@ -235,41 +177,32 @@ class LiveSystem:
         Raises SystemFailure if no outcome arrives for the deadline plus ANSWER_S.
         """
         with self._changed:
+            episode = self._episode
+            if episode is None:
+                raise SystemFailure("no episode runs; call reset first")
             patience_s = self.scenario.workload.deadline_s + ANSWER_S
             last_s = time.perf_counter()
-            seen = -1
+            seen = episode.num_events
             while True:
                 self._raise_if_failed()
-                pending = self._next_pending()
-                over = self._episode is not None and self._episode.over
-                if pending is not None or over:
-                    return self._step(pending)
-                if self._episode is not None:
-                    progress = self._episode.num_ended + self._episode.next_request + self._episode.next_background
-                    if progress != seen:
-                        last_s = time.perf_counter()
-                        seen = progress
-                    due_s = self._episode.next_at_s()
-                    quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
-                    if quiet_s > patience_s:
-                        raise SystemFailure(f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s")
+                observation = episode.ask(time.perf_counter())
+                if observation is not None or episode.over:
+                    return self._step(observation, episode)
+                if episode.num_events != seen:
+                    last_s = time.perf_counter()
+                    seen = episode.num_events
+                due_s = episode.next_at_s()
+                quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
+                if quiet_s > patience_s:
+                    raise SystemFailure(f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s")
                 if not self._changed.wait(1.0) and self._nodes is not None:
                     self._nodes.check()
 
-    def _step(self, pending: _PendingDecision | None) -> SystemStep:
+    def _step(self, observation: Observation | None, episode: LiveEpisode) -> SystemStep:
         outcomes = tuple(self._ended)
         self._ended.clear()
-        self._current = pending
         drop = self.job.take_loss_drop() if self.job is not None else 0.0
-        return SystemStep(observation=pending.observation if pending is not None else None, outcomes=outcomes, loss_drop=drop)
-
-    def _next_pending(self) -> _PendingDecision | None:
-        """The oldest request for which the device still waits."""
-        while self._pending:
-            pending = self._pending.popleft()
-            if time.perf_counter() - pending.at_s < self.scenario.topology.decision_budget_s:
-                return pending
-        return None
+        return SystemStep(observation=observation, outcomes=outcomes, loss_drop=drop, waited_s=episode.take_waited_s())
 
     def job_report(self) -> JobReport | None:
         """See TrainingSystem."""
@@ -307,7 +240,8 @@ class LiveSystem:
                 self._changed.notify_all()
 
     def _run_once(self) -> None:
-        due_s = self._episode.next_at_s() if self._episode is not None else np.inf
+        with self._changed:
+            due_s = self._episode.next_at_s() if self._episode is not None else np.inf
         rest_s = due_s - time.perf_counter()
         if rest_s > SPIN_S:
             self._poller.wait(min(rest_s - SPIN_S, 1.0))
@@ -316,13 +250,9 @@ class LiveSystem:
         self._waker.clear()
         while self._orders:
             self._execute_order(self._orders.popleft())
-        if self._episode is not None:
-            self._send_due(self._episode)
+        if (episode := self._episode) is not None:
+            self._send_due(episode)
         self._receive()
-
-    def _add_order(self, order: Decided | _EpisodeOrder) -> None:
-        self._orders.append(order)
-        self._waker.wake()
 
     def _execute_order(self, order: Decided | _EpisodeOrder) -> None:
         if isinstance(order, Decided):
@@ -332,35 +262,47 @@ class LiveSystem:
             if len(order.episode.background_s):  # drops background requests of the last episode that still wait there
                 self._send(self._edge, to_frames(order.start))
             order.episode.zero_s = time.perf_counter() + order.start.starts_in_s
-            with self._changed:  # an abandoned last episode may have continued until here
-                self._pending.clear()
+            with self._changed:
                 self._ended.clear()
                 self._episode = order.episode
 
     def _send_due(self, episode: LiveEpisode) -> None:
-        now_s = time.perf_counter() - episode.zero_s
-        arrival_s = episode.requests.arrival_s
-        while episode.next_request < len(arrival_s) and arrival_s[episode.next_request] <= now_s:
-            index = episode.next_request
-            episode.next_request += 1
-            inputs = episode.inputs(index)
+        with self._changed:
+            now_s = time.perf_counter()
+            has_resumed = episode.resume(now_s)
+            requests = list(iter(lambda: episode.take_request(now_s), None))
+            background = list(iter(lambda: episode.take_background(now_s), None))
+        if has_resumed and (self.scenario.topology.uplink.emulated or self.scenario.topology.wan.emulated):
+            self._send(self._device, to_frames(ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))))
+        for due in requests:
+            inputs = self._inputs(episode, due.number)
             submit = Submit(
-                request_id=episode.wire_id(index),
+                request_id=episode.wire_id(due.number),
                 model=self.scenario.model,
                 deadline_s=self.scenario.workload.deadline_s,
-                waited_s=max(0.0, time.perf_counter() - episode.zero_s - float(arrival_s[index])),
+                decision=due.decision,
+                waited_s=max(0.0, time.perf_counter() - episode.arrives_at_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
-                fresh=self._fresh,
+                fresh=self._fresh or due.is_repeated,  # or else the answer to the withdrawn request would be reused
                 with_output=self._judged is not None,
                 version=self._version,
             )
             self._send(self._device, to_frames(submit, inputs))
-        while episode.next_background < len(episode.background_s) and episode.background_s[episode.next_background] <= now_s:
-            index = episode.next_background
-            episode.next_background += 1
+        for index in background:
             work = background_work(self.scenario.background, self._background, episode.wire_id(index))
             self._send(self._edge, to_frames(work, self._examples.inputs(index % len(self._examples.labels))))
+
+    def _inputs(self, episode: LiveEpisode, index: int) -> list[np.ndarray]:
+        """The tensors of a request."""
+        example = episode.requests.example[index]
+        if not episode.requests.perturbed[index]:
+            return self._examples.sent(example)
+        image, *others = self._examples.inputs(example)
+        perturbed = perturbed_picture(self.scenario.workload.inputs, episode.seed, index, image)
+        if self._examples.file_bytes() is not None:
+            perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
+        return [perturbed, *others]
 
     def _send(self, dealer: Dealer | None, frames: list[Frame]) -> None:
         if dealer is None:
@@ -385,28 +327,22 @@ class LiveSystem:
         while self._edge is not None and self._edge.recv() is not None:
             pass  # nothing needs the answers to the background load
 
-    def _add_observation(self, message: Observation) -> None:
-        index = self._episode.index_of(request_id_of(message.request_id)) if self._episode is not None else None
-        if index is not None:
-            with self._changed:
-                observation = msgspec.structs.replace(message, request_id=index)
-                self._pending.append(_PendingDecision(observation, message.request_id, time.perf_counter()))
+    def _add_observation(self, observation: Observation) -> None:
+        with self._changed:
+            if self._episode is not None:
+                self._episode.observed(observation, time.perf_counter())
                 self._changed.notify_all()
 
     def _add_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray]) -> None:
-        episode = self._episode
-        index = episode.index_of(outcome.request_id) if episode is not None else None
-        if episode is None or index is None:
-            return
-        labelled = self._label(outcome, answer, episode, index)
         with self._changed:
-            self._ended.append(labelled)
-            episode.num_ended += 1
-            self._changed.notify_all()
+            episode = self._episode
+            if episode is not None and (index := episode.ended(outcome.request_id, time.perf_counter())) is not None:
+                self._ended.append(self._label(outcome, answer, episode, index))
+                self._changed.notify_all()
 
     def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
-        latency_s = time.perf_counter() - episode.zero_s - float(episode.requests.arrival_s[index])
+        latency_s = time.perf_counter() - episode.arrives_at_s(index)
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
         leakage = self._profile.leakage_of(outcome) if self._profile is not None else outcome.leakage
         label = self._examples.labels[episode.requests.example[index]]
@@ -447,12 +383,13 @@ def launch_live(
     split: str = "test",
     entry: str = "drlctl.runtime.node",
     cost_model: str = "",
+    waits: bool = False,
 ) -> LiveSystem:
     """Start the scenario's nodes and connect to them.  The models are built if the cache does not have them.
 
     With several devices (`topology.num_devices`) this is the system of the first one, and `other_devices` has those of the others.  Only
     the first one sends the background load.  With a training job, there is a device node for each of its clients.
-    Raises InvalidProfile for a model that is only a table.
+    `waits`: as in LiveSystem.  Raises InvalidProfile for a model that is only a table.
     """
     require_posix()
     if profile is not None:
@@ -474,7 +411,7 @@ def launch_live(
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
         for index in range(1, scenario.topology.num_devices):
             address = nodes.addresses[node_name("device", index)]
-            other_devices.append(LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile))
+            other_devices.append(LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile, waits=waits))
         return LiveSystem(
             scenario,
             nodes.device_address,
@@ -485,6 +422,7 @@ def launch_live(
             nodes=nodes,
             job=live_job(scenario, nodes),
             other_devices=other_devices,
+            waits=waits,
         )
     except (DrlctlError, OSError):
         for system in other_devices:

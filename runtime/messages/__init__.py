@@ -69,6 +69,7 @@ from drlctl.runtime.messages.control import (
     Measured,
     Ping,
     Pong,
+    ResumeEpisode,
     StartEpisode,
     StatusQuery,
     StatusReport,
@@ -150,6 +151,7 @@ Message = (
     | Pong
     | Leaving
     | StartEpisode
+    | ResumeEpisode
     | EpisodeStarted
     | Measure
     | Measured

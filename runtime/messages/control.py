@@ -58,6 +58,19 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     """The sender's number of the client, as in Work."""
 
 
+class ResumeEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    """A client's episode goes on after a pause, so its emulated links go back to that time of their traces. It has no answer.
+
+    It takes the way of StartEpisode. The client sends it when it has no unfinished requests.
+    """
+
+    seed: int
+    elapsed_s: NotNegative
+    """Time since the episode's time zero, without the pauses."""
+    client: int = 0
+    """As in StartEpisode."""
+
+
 class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
     """Answer to StartEpisode: this node and all nodes above it have started the episode."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from drlctl.runtime.messages import EpisodeStarted, OfferQuery, Ping, StartEpisode
+from drlctl.runtime.messages import EpisodeStarted, OfferQuery, Ping, ResumeEpisode, StartEpisode
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.events import ConnectionChanged, Received, RestartLinks, Send
 from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S
@@ -78,7 +78,7 @@ class EmulatedLinks:
         self._below[event.peer].heard_at_s = event.at_s
 
     def arrives_at_s(self, send: Send, at_s: float) -> float:
-        """When a message that is sent now arrives; now if its link is real, and for the messages that start an episode."""
+        """When a message that is sent now arrives; now if its link is real, and for the messages that start or resume an episode."""
         if send.target == "down":
             below = self._below.get(send.peer)
             if below is None or isinstance(send.message, EpisodeStarted):
@@ -87,7 +87,7 @@ class EmulatedLinks:
                 return below.link.send_control(at_s)
             return below.link.send_payload(send.request_id, send.num_bytes, at_s) + self._overheads_s[below.kind]
         link = self._link_to(send.target, send.peer)
-        if link is None or isinstance(send.message, StartEpisode):
+        if link is None or isinstance(send.message, StartEpisode | ResumeEpisode):
             return at_s
         if not send.num_bytes:
             return link.send_control(at_s)

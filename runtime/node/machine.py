@@ -140,6 +140,8 @@ class NodeMachine:
                 return []
             case StartEpisode():
                 return self.start_episode(self.clients.find(event.peer, message.client), message, event.at_s)[0]
+            case messages.ResumeEpisode():
+                return self._episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
             case messages.Measure():
                 return self.measurements.ask(self.clients.asking(event.peer, 0, event.at_s), message, event.at_s)
             case _ if isinstance(message, DistributionMessage):

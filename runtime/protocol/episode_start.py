@@ -6,9 +6,10 @@ from dataclasses import dataclass
 
 import msgspec
 
-from drlctl.runtime.messages import EpisodeStarted, StartEpisode
+from drlctl.runtime.messages import EpisodeStarted, ResumeEpisode, StartEpisode
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Instruction, RestartLinks, Send
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
 
@@ -35,19 +36,27 @@ class EpisodeStarts:
         A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
         """
         client.epoch_s = at_s + start.starts_in_s
-        connections = [self._peers.up] if self._peers.up is not None else []
-        if not self._down.is_beside(client.peer):
-            connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
+        connections = self._onward(client)
         self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
         passed_on = msgspec.structs.replace(start, client=client.number)
-        neighbours = tuple(connection.name for connection in connections if connection.target == "neighbour")
-        out: list[Instruction] = [
-            RestartLinks(client=client.number, seed=start.seed, zero_s=client.epoch_s, below=client.peer, neighbours=neighbours)
-        ]
+        out: list[Instruction] = [_restart_links(client, start.seed, connections)]
         for connection in connections:
             connection.restart(client.number, is_guest=start.is_guest)
             out += [connection.control(passed_on), connection.probe(at_s)]
         return out
+
+    def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:
+        """Set the client's emulated links to the time at which its episode goes on, and forward the message like a start."""
+        client.epoch_s = at_s - resume.elapsed_s
+        connections = self._onward(client)
+        passed_on = msgspec.structs.replace(resume, client=client.number)
+        return [_restart_links(client, resume.seed, connections), *(connection.control(passed_on) for connection in connections)]
+
+    def _onward(self, client: KnownClient) -> list[Connection]:
+        connections = [self._peers.up] if self._peers.up is not None else []
+        if not self._down.is_beside(client.peer):
+            connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
+        return connections
 
     def started(self, node: bytes, message: EpisodeStarted) -> None:
         """The node and all nodes above it have started the episode."""
@@ -71,3 +80,8 @@ class EpisodeStarts:
             Send(target="down", peer=start.client.peer, message=EpisodeStarted(seed=start.seed, client=start.client.peer_number))
             for start in ready
         ]
+
+
+def _restart_links(client: KnownClient, seed: int, connections: list[Connection]) -> RestartLinks:
+    neighbours = tuple(connection.name for connection in connections if connection.target == "neighbour")
+    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, below=client.peer, neighbours=neighbours)

@@ -35,6 +35,7 @@ from drlctl.runtime.messages import (
     Ping,
     Redirect,
     Refused,
+    ResumeEpisode,
     Revealed,
     Rollout,
     SetTau,
@@ -57,18 +58,19 @@ MAX_LOGGED = 1000
 _FROM_CLIENTS = (Join, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
 _COPYING = (OfferQuery, ManifestQuery, ChunkQuery)
+_EPISODES = (StartEpisode, ResumeEpisode)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, Decided, StartEpisode, StatusQuery, ManifestQuery, ChunkQuery),
+    "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery, ChunkQuery),
     "controller": (StatusQuery,),
     "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery, ManifestQuery, ChunkQuery),
     "learner": (StatusQuery,),
-    "peer": (Work, Ack, Ping, Leaving, StartEpisode, StatusQuery, SetTau, Contribution, Gossip, *_COPYING, *_FROM_CLIENTS),
+    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_COPYING, *_FROM_CLIENTS),
     "edge": (CacheQuery, *_COPYING),
     "operator": (TakeOver, Redirect, OfferQuery, StatusQuery),
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, StartEpisode)) - {ManifestQuery, ChunkQuery}
+_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - {ManifestQuery, ChunkQuery}
 _OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
 
 

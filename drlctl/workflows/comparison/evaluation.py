@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl.envs.live.remote import RemoteNodes, on_running_nodes
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
@@ -17,7 +18,6 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.system.profiles import find_pair
-from drlctl.system.remote import RemoteNodes, on_running_nodes
 from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_names, reference_policy
 

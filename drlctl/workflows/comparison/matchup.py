@@ -16,6 +16,7 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.live.remote import RemoteNodes
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -30,7 +31,6 @@ from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.serving.controller.served import served_bundle
 from drlctl.system.cluster import NODE_ENTRY, cost_model_file
-from drlctl.system.remote import RemoteNodes
 from drlctl.workflows.comparison.own_policies import import_policies
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
+from drlctl.envs.live.remote import RemoteNodes, on_running_nodes
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.simulation.calibration import Agreement, Residuals, calibrate, calibration_scenario, check_calibration
 from drlctl.runtime.artifacts.examples import load_sample
@@ -20,7 +21,6 @@ from drlctl.runtime.profiling.requests import RequestSender, with_real_times
 from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.remote import RemoteNodes, on_running_nodes
 from drlctl.workflows.profiles.profiling import measure_stages, variant_memory, with_inspections, with_memory
 
 

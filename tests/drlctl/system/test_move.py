@@ -24,10 +24,9 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.topology import TierConfig, Topology, without_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.cluster import without_emulation
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import serving
 

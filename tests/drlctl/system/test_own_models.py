@@ -15,6 +15,7 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
+from drlctl.envs.live.remote import check_versions
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import stored_files
@@ -36,7 +37,6 @@ from drlctl.serving.fallback import DeviceFallback
 from drlctl.system.answers import RequestFailed
 from drlctl.system.client import Client
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
-from drlctl.system.remote import check_versions
 from drlctl.system.status import status_of
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.bundles import make_cost_model

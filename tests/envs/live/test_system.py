@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,16 +18,15 @@ from gymnasium.utils.env_checker import check_env
 
 import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.live.system import EPISODE_BITS, LiveEpisode, LiveSystem, launch_live
-from drlctl.envs.live.training_job import LiveJob
+from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.make import make_live_devices, shipped_profile
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, calibration_scenario, fit_overheads, residuals
-from drlctl.envs.workload import BACKGROUND_ID, draw_requests
+from drlctl.envs.workload import draw_requests
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.messages import Decision, FitJob, Outcome, Submit, TauSpec
+from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.profiling.inspection import profile_difficulty
 from tests.envs.profiles import looking
 
@@ -88,27 +87,11 @@ def test_the_world_goes_on_while_the_agent_thinks(live: LiveSystem) -> None:
     assert sum(outcome.decided_by == "fallback" for outcome in outcomes) >= 5
 
 
-class LateJob(LiveJob):
-    """A training job whose start waits for an event."""
-
-    def __init__(self, happened: Callable[[], bool]) -> None:
-        super().__init__(FitJob(), {})
-        self._happened = happened
-
-    def begin(self, number: int, tau: TauSpec | None = None) -> None:
-        """Wait for the event."""
-        assert self._happened()
-
-
-def test_an_abandoned_episode_leaves_nothing_to_the_next(live: LiveSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_abandoned_episode_leaves_nothing_to_the_next(live: LiveSystem) -> None:
     """Requests of an abandoned episode do not appear among the next one's outcomes."""
-
-    def one_has_ended() -> bool:
-        with live._changed:
-            return live._changed.wait_for(lambda: len(live._ended) > 0, 5.0)
-
     live.reset(4)
-    monkeypatch.setattr(live, "job", LateJob(one_has_ended))
+    with live._changed:
+        assert live._changed.wait_for(lambda: len(live._ended) > 0, 5.0)
     step = live.reset(5)
     outcomes = list(step.outcomes)
     while step.observation is not None:
@@ -117,15 +100,23 @@ def test_an_abandoned_episode_leaves_nothing_to_the_next(live: LiveSystem, monke
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(20))
 
 
-def test_ids_on_the_wire_are_those_of_requests(live: LiveSystem) -> None:
-    """Request ids on the wire identify the episode and the request.  Those of background requests are no request's."""
-    for number in (0, (1 << EPISODE_BITS) - 1):
-        episode = LiveEpisode(live.scenario, 1, number, live._examples)
-        request_id, background_id = episode.wire_id(19), BACKGROUND_ID | episode.wire_id(19)
-        for wire_id in (request_id, background_id):
-            Submit(request_id=wire_id, model="digits-cnn", deadline_s=1.0)
-        assert (episode.index_of(request_id), episode.index_of(background_id)) == (19, None)
-        assert LiveEpisode(live.scenario, 1, number ^ 1, live._examples).index_of(request_id) is None
+def test_an_attached_environment_waits_for_its_agent(live: LiveSystem) -> None:
+    """On running nodes, an agent that is far too late once decides that request itself, and `info` has the wait.  The nodes stay."""
+    with gymnasium.make("drlctl/OffloadLive-v0", scenario=live.scenario, address=live._device.address) as env:
+        _, info = env.reset(seed=3)
+        late = info["request_id"]
+        threading.Event().wait(0.4)
+        infos, over = [], False
+        while not over:
+            _, _, over, truncated, info = env.step(0)
+            assert not truncated, info["error"]
+            infos.append(info)
+    outcomes = [outcome for info in infos for outcome in info["outcomes"]]
+    assert sorted(outcome.request_id for outcome in outcomes) == list(range(20))
+    assert infos[0]["waited_s"] >= 0.4
+    assert [(one.decided_by, one.decision) for one in outcomes if one.request_id == late] == [("client", infos[0]["decision"])]
+    assert live._nodes is not None
+    live._nodes.check()
 
 
 def test_deciding_without_a_request_is_an_error(live: LiveSystem) -> None:

@@ -7,10 +7,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.messages import Ack, Decided, EpisodeStarted, Failure, Outcome, Result, Span, StartEpisode, Work, request_id_of
+from drlctl.runtime.messages import (
+    Ack,
+    Decided,
+    EpisodeStarted,
+    Failure,
+    Outcome,
+    Result,
+    ResumeEpisode,
+    Span,
+    StartEpisode,
+    Work,
+    request_id_of,
+)
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
-from drlctl.runtime.protocol.events import Connect, Event, Instruction, Received, Send
+from drlctl.runtime.protocol.events import Connect, Event, Instruction, Received, RestartLinks, Send
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
@@ -124,6 +136,17 @@ def test_an_episode_drops_its_own_clients_requests_only() -> None:
     assert [type(message) for message in messages_to(edge.handle(computed(2, 1.0, 1.3, [LOGITS])), A)] == [Result]
     assert edge.handle(tick(9.0))
     assert edge.node.counters["results"] == 2
+
+
+def test_a_resumed_episode_moves_the_links_of_all_tiers_and_drops_nothing() -> None:
+    """Time zero is as long ago as the episode has run."""
+    edge = make_node()
+    edge.handle(work(2, 9.0, (0, 3), 0, peer=A))
+    out = edge.handle(received(ResumeEpisode(seed=4, elapsed_s=2.0), at_s=9.0, peer=B))
+    (restart,) = [item for item in out if isinstance(item, RestartLinks)]
+    assert (restart.seed, restart.zero_s, restart.below) == (4, 7.0, B)
+    assert sent(out, "up") == [ResumeEpisode(seed=4, elapsed_s=2.0, client=restart.client)]
+    assert len(edge.node.pipeline.tasks) == 1
 
 
 def test_episodes_can_start_side_by_side() -> None:

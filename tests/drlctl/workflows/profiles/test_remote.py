@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.hardware import hardware_of
+from drlctl.envs.live.remote import find_nodes
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.envs.simulation import calibration
@@ -28,7 +29,6 @@ from drlctl.runtime.protocol import clients
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.remote import find_nodes
 from drlctl.workflows.profiles.remote_profiling import save_scenario, scenario_for_nodes
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until

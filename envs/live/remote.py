@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
@@ -19,10 +20,9 @@ from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.requests import RequestSender
 from drlctl.runtime.protocol.identity import other_version_text
-from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.topology import LinkConfig, without_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, is_local
-from drlctl.system.cluster import without_emulation
 
 NUM_ROUND_TRIPS = 9
 
@@ -36,7 +36,7 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
     notices: tuple[str, ...]
     """What a reader of results from these nodes must know, a line each."""
 
-    def system(self, scenario: Scenario, profile: Profile, split: str = "test") -> LiveSystem:
+    def system(self, scenario: Scenario, profile: Profile, split: str = "test", *, waits: bool = False) -> LiveSystem:
         """A system that sends the scenario's requests to the device, as one client among others.  Raises PeerLost if a node is gone."""
         device = self.addresses["device"]
         model_dir = ensure_model(scenario.model)
@@ -44,14 +44,19 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
             _check_reaches_cloud(session.status())
         manifest = load_manifest(model_dir)
         examples = load_sample(model_dir, split)
-        return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, insecure=self.insecure)
+        return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, insecure=self.insecure, waits=waits)
 
 
 def on_running_nodes(scenario: Scenario) -> Scenario:
-    """The scenario with one device, and without what only nodes of its own can have: emulation, background load and a training job."""
-    replace = msgspec.structs.replace
+    """The scenario of `as_guest`, without emulation."""
     real = LinkConfig(emulated=False)
-    topology = replace(without_emulation(scenario.topology), uplink=real, wan=real, neighbour=real, num_devices=1, stretch=1.0)
+    topology = replace(without_emulation(scenario.topology), uplink=real, wan=real, neighbour=real, stretch=1.0)
+    return as_guest(replace(scenario, topology=topology))
+
+
+def as_guest(scenario: Scenario) -> Scenario:
+    """The scenario with one device, and without what only nodes of its own can have: background load and a training job."""
+    topology = replace(scenario.topology, num_devices=1)
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it can take time from services here
     background = BackgroundConfig(variant=scenario.background.variant)
     return replace(scenario, topology=topology, evaluation=evaluation, background=background, job=None, fit=FitJob())

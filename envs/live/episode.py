@@ -1,0 +1,211 @@
+"""The schedule of a live episode: which requests are due, which wait for the agent, and how long the workload has waited.
+
+A device waits for a decision only for `topology.decision_budget_s`.  If the agent takes longer, a workload that waits does this:
+
+    stop       it sends nothing more, and withdraws the undecided requests.  The device's fallback runs them, but they do not count.
+    resume     when the agent is back and all requests have ended, it goes on at the arrival of the first withdrawn request.
+
+The time is an argument of all methods, and none does I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+import msgspec
+
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import draw_background, draw_requests
+from drlctl.runtime.messages import Decided, Decision, Observation, request_id_of
+from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
+
+EPISODE_BITS = 28
+"""Bits of an episode's number.  So wire ids are smaller than those of sessions (runtime/transport/session.py)."""
+TIMELY_SHARE = 0.8
+"""Share of the device's budget within which a decision is sent.  The rest is for the ways of observation and decision."""
+
+
+class DueRequest(NamedTuple):
+    """A request to send now."""
+
+    number: int
+    """Its index in the episode."""
+    is_repeated: bool
+    decision: Decision | None
+    """The agent's decision, if that came after the request was withdrawn."""
+
+
+class _Question(NamedTuple):
+    """A request for which the device waits for a decision."""
+
+    observation: Observation
+    """Its `request_id` is the request's index in the episode."""
+    request_id: int
+    """The device's id, which the answer must repeat."""
+    at_s: float
+
+
+class LiveEpisode:
+    """The schedule and the progress of a running episode.  `waits`: whether the workload waits for a late agent."""
+
+    def __init__(self, scenario: Scenario, seed: int, number: int, num_examples: int, *, waits: bool = False) -> None:
+        self.requests = draw_requests(scenario.workload, seed, num_examples)
+        self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
+        self.seed = seed
+        self.number = number
+        """It rises when the workload resumes, so that no node takes a repeated request for the withdrawn one."""
+        self.zero_s = 0.0
+        """The episode's time zero on the caller's clock.  Waiting moves it."""
+        self.num_events = 0
+        """Messages that were sent, and requests that have ended."""
+        self._waits = waits
+        self._budget_s = scenario.topology.decision_budget_s
+        self._unsent = deque(range(len(self.requests.arrival_s)))
+        self._next_background = 0
+        self._running: set[int] = set()
+        self._undecided: set[int] = set()
+        self._withdrawn: set[int] = set()
+        """Requests that were withdrawn and are not sent again yet."""
+        self._late_decisions: dict[int, Decision] = {}
+        self._questions: deque[_Question] = deque()
+        self._asked: _Question | None = None
+        self._is_stopped = False
+        self._waited_s = 0.0
+
+    @property
+    def over(self) -> bool:
+        """Whether every request has ended."""
+        return not self._unsent and not self._running
+
+    def wire_id(self, index: int) -> int:
+        """The id of a request on the wire, which is unique among the last 2^28 episodes."""
+        return (self.number << REQUEST_ID_BITS) | index
+
+    def index_of(self, wire_id: int) -> int | None:
+        """The index of a request from its id on the wire; None if it is of another episode."""
+        return wire_id & ((1 << REQUEST_ID_BITS) - 1) if wire_id >> REQUEST_ID_BITS == self.number else None
+
+    def arrives_at_s(self, index: int) -> float:
+        """Arrival of a request on the caller's clock."""
+        return self.zero_s + float(self.requests.arrival_s[index])
+
+    # ------------------------------------------------------------ sending
+
+    def next_at_s(self) -> float:
+        """Time of the next message on the caller's clock; minus infinity if the workload can resume, infinity if nothing is due."""
+        if self._is_stopped:
+            return -math.inf if self._can_resume() else math.inf
+        return min(self._next_request_at_s(), self._next_background_at_s())
+
+    def take_request(self, at_s: float) -> DueRequest | None:
+        """The next request that is due, if any."""
+        self._stop_if_late(at_s)
+        if self._is_stopped or self._next_request_at_s() > at_s:
+            return None
+        index = self._unsent.popleft()
+        due = DueRequest(index, index in self._withdrawn, self._late_decisions.pop(index, None))
+        self._withdrawn.discard(index)
+        self._running.add(index)
+        if due.decision is None:
+            self._undecided.add(index)
+        self.num_events += 1
+        return due
+
+    def take_background(self, at_s: float) -> int | None:
+        """The index of the next background request that is due, if any."""
+        if self._is_stopped or self._next_background_at_s() > at_s:
+            return None
+        self._next_background += 1
+        self.num_events += 1
+        return self._next_background - 1
+
+    def _next_request_at_s(self) -> float:
+        return self.arrives_at_s(self._unsent[0]) if self._unsent else math.inf
+
+    def _next_background_at_s(self) -> float:
+        has_next = self._next_background < len(self.background_s)
+        return self.zero_s + float(self.background_s[self._next_background]) if has_next else math.inf
+
+    # ------------------------------------------------------------ receiving
+
+    def observed(self, observation: Observation, at_s: float) -> None:
+        """The device asks for a decision."""
+        index = self.index_of(request_id_of(observation.request_id))
+        if index is not None and index in self._undecided:
+            self._questions.append(_Question(msgspec.structs.replace(observation, request_id=index), observation.request_id, at_s))
+
+    def ended(self, wire_id: int, at_s: float) -> int | None:
+        """A request has ended.  Returns its index; None if it does not count, because it is withdrawn or of another episode."""
+        self._stop_if_late(at_s)
+        index = self.index_of(wire_id)
+        if index is None or index not in self._running:
+            return None
+        self._running.remove(index)
+        self._undecided.discard(index)
+        self.num_events += 1
+        return None if index in self._withdrawn else index
+
+    # ------------------------------------------------------------ the agent
+
+    @property
+    def awaits_decision(self) -> bool:
+        """Whether the agent has an observation that it has not answered."""
+        return self._asked is not None
+
+    def ask(self, at_s: float) -> Observation | None:
+        """Hand out the observation of the oldest request for which the device still waits, if any."""
+        self._stop_if_late(at_s)
+        self._asked = None
+        while self._questions and self._asked is None:
+            question = self._questions.popleft()
+            if at_s - question.at_s < self._budget_s:
+                self._asked = question
+        return self._asked.observation if self._asked is not None else None
+
+    def decide(self, decision: Decision, at_s: float) -> Decided | None:
+        """The message with the agent's decision; None if its request is withdrawn, and takes the decision along when it is repeated."""
+        self._stop_if_late(at_s)
+        assert self._asked is not None, "see awaits_decision"
+        question = self._asked
+        self._asked = None
+        index = question.observation.request_id
+        if index in self._withdrawn:
+            self._late_decisions[index] = decision
+            return None
+        self._undecided.discard(index)
+        return Decided(request_id=question.request_id, decision=decision)
+
+    # ------------------------------------------------------------ waiting for the agent
+
+    def _stop_if_late(self, at_s: float) -> None:
+        if not self._waits or self._is_stopped:
+            return
+        waiting = (question for question in (self._asked, *self._questions) if question is not None)
+        if any(at_s - question.at_s > TIMELY_SHARE * self._budget_s for question in waiting):
+            self._is_stopped = True
+            self._withdrawn |= self._undecided
+            self._unsent = deque(sorted((*self._undecided, *self._unsent)))
+            self._undecided.clear()
+            self._questions.clear()
+
+    def _can_resume(self) -> bool:
+        return self._is_stopped and self._asked is None and not self._running and bool(self._unsent)
+
+    def resume(self, at_s: float) -> bool:
+        """Let a stopped workload go on if the agent is back and all requests have ended.  Returns whether it does."""
+        if not self._can_resume():
+            return False
+        delay_s = max(0.0, at_s - self._next_request_at_s())
+        self.zero_s += delay_s
+        self._waited_s += delay_s
+        self.number = (self.number + 1) % (1 << EPISODE_BITS)
+        self._is_stopped = False
+        return True
+
+    def take_waited_s(self) -> float:
+        """How long the workload has waited since the last call."""
+        waited_s = self._waited_s
+        self._waited_s = 0.0
+        return waited_s
