@@ -60,6 +60,8 @@ class RequestOptions(TypedDict, total=False):
     """Like 'int8 x1 d2-e5'; by default the system decides."""
     fresh: bool
     """Use no cached result."""
+    label: str
+    """Name of the right class, if you know it.  The live page then shows the share of wrong answers."""
     bgr: bool
     """The channels of a camera's array are in OpenCV's order: blue, green, red."""
     index: int
@@ -125,6 +127,7 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,
+            label=options.get("label", ""),
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc

@@ -45,6 +45,8 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     link_bytes: tuple[Count, Count]
     is_comparable: bool
     """Whether it ran as predictions assume: decided once, and without cache, batch, neighbour or loading of a model."""
+    correct: bool | None = None
+    """As in the Outcome."""
 
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:

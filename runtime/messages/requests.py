@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from drlctl.runtime.errors import InvalidDecision
@@ -21,6 +23,8 @@ from drlctl.runtime.messages.common import (
     check_request_id,
     check_tenant,
 )
+
+MAX_LABEL_CHARS = 1000
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -85,6 +89,8 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Version of the model for which the client prepares the input and reads the answer; empty: any. A device without it refuses."""
     frame_at_s: NotNegative | None = None
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
+    label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
+    """Name of the right class, if the client knows it. The device only compares the answer with it, and sends it nowhere."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)

@@ -53,6 +53,9 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     num_requests: int
     num_missed: int
+    num_labelled: int
+    """Answers to requests that came with a label."""
+    num_wrong: int
     p50_s: float | None
     """Of the answered requests; None without any."""
     p95_s: float | None
@@ -147,6 +150,8 @@ def point_of(requests: list[Request]) -> Point:
         at_s=requests[0].at_s // STEP_S * STEP_S,
         num_requests=len(requests),
         num_missed=len(requests) - len(latencies_s),
+        num_labelled=sum(request.ended.correct is not None for request in requests),
+        num_wrong=sum(request.ended.correct is False for request in requests),
         p50_s=p50_s,
         p95_s=p95_s,
         cost=sum(request.cost for request in requests) / len(requests),

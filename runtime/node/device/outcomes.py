@@ -137,6 +137,7 @@ class Outcomes:
             exit=answer.exit if answer is not None else None,
             prediction=answer.prediction if answer is not None else None,
             confidence=answer.confidence if answer is not None else None,
+            correct=_is_right(request, answer) if request.submit.label else None,
             energy_joules=self._energy_joules(request, at_s),
             link_bytes=(task.sent_bytes, edge.sent_bytes),
             down_bytes=(task.returned_bytes, edge.returned_bytes),
@@ -161,6 +162,14 @@ def _busy_s(task: Task, at_s: float) -> float:
     """Time of the task's computation on the device. The rows of a batch share its duration."""
     until_s = task.computed_at_s or min(at_s, task.expires_at_s)
     return (until_s - task.started_at_s) / task.rows if task.started_at_s else 0.0
+
+
+def _is_right(request: DeviceRequest, answer: ExitAnswer | None) -> bool | None:
+    """Whether the answer is the class of the request's label; None for an answer that is no class."""
+    if answer is None or answer.prediction is None:
+        return None
+    classes = request.task.hosted.manifest.classes
+    return request.submit.label == (classes[answer.prediction] if answer.prediction < len(classes) else str(answer.prediction))
 
 
 def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> Breakdown:

@@ -75,6 +75,7 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
         energy_joules=energy_joules,
         link_bytes=(outcome.link_bytes[0], max(0, outcome.link_bytes[1])),
         is_comparable=is_decided_once and not is_special,
+        correct=outcome.correct,
     )
 
 

@@ -10,6 +10,7 @@ const ICONS = {
   cloud: "M7 19a4.5 4.5 0 0 1-.6-9a6 6 0 0 1 11.6 1a4 4 0 0 1 0 8z",
 };
 const SILENT_S = 3;
+const RECENT_S = 10;
 const IDLE_PERIOD_S = 60;
 
 let snapshot = null;
@@ -163,7 +164,7 @@ function chart(id, lines, format, least) {
     lines.map((line) => svg("path", { d: path(line) })));
 }
 
-function drawCharts({ recent, recent_s, step_s }) {
+function drawCharts({ points, recent, recent_s, step_s }) {
   const missed = (point) => point.num_missed / point.num_requests;
   const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no request"));
   figure("rate", short((recent?.num_requests ?? 0) / recent_s), "per second");
@@ -174,6 +175,17 @@ function drawCharts({ recent, recent_s, step_s }) {
   chart("latency", [(point) => point.p50_s, (point) => point.p95_s], time, 0.002);
   chart("misses", [missed], percent, 0.1);
   chart("cost", [(point) => point.cost], short, 0.02);
+  // Only requests with labels can be wrong. A step has few of them, so each point has those of the steps before it too.
+  const wrong = (...some) => {
+    const sum = (name) => some.reduce((total, point) => total + point[name], 0);
+    return sum("num_labelled") ? sum("num_wrong") / sum("num_labelled") : null;
+  };
+  const lately = (last) => wrong(...points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - RECENT_S));
+  const shares = new Map(points.map((point) => [point, point.num_labelled ? lately(point) : null]));
+  const hasLabels = recent?.num_labelled > 0;
+  find("#wrong").hidden = !points.some((point) => point.num_labelled);
+  figure("wrong", hasLabels && percent(wrong(recent)), hasLabels ? `${recent.num_wrong} of ${recent.num_labelled} answers with a label` : "no label");
+  chart("wrong", [(point) => shares.get(point)], percent, 0.1);
 }
 
 // ---------------------------------------------------------------- lists

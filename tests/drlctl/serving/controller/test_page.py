@@ -38,11 +38,13 @@ def browser() -> Iterator[Any]:
 def test_a_point_has_the_figures_of_its_step() -> None:
     ended, now_s = supervised()[1].run(0.25)[0], [100.0]
     history = History(lambda: now_s[0])
-    for status, latency_s, cost in (("ok", 1.0, 1.0), ("ok", 21.0, 2.0), ("deadline", 99.0, 6.0)):
-        history.add("d", replace(ended, status=status, latency_s=latency_s), cost, None)
+    for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("ok", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
+        history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
     assert history.points() == []
     now_s[0] = 102.0
-    assert history.points() == [Point(at_s=100, num_requests=3, num_missed=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)]
+    assert history.points() == [
+        Point(at_s=100, num_requests=3, num_missed=1, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
+    ]
 
 
 @pytest.mark.slow
@@ -106,6 +108,10 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         tab.wait_for_selector("#why b:text('the queue price (drift)')")
         assert "device" in tab.inner_text("#why .chosen")
         tab.wait_for_selector("#latency path[d^='M']", state="attached")
+        assert tab.is_hidden("#wrong")
+        for correct in (True, True, True, False):
+            supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.entries()[-1].ended, correct=correct), 1.0)
+        tab.wait_for_selector("#wrong .figure:has-text('1 of 4')")
         for width in (1280, 390):
             tab.set_viewport_size({"width": width, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= width

@@ -62,6 +62,17 @@ def test_a_given_decision_is_carried_out_on_the_device() -> None:
     assert outcome.leakage == 0.0
 
 
+@pytest.mark.parametrize(("label", "correct"), [("b", True), ("a", False), ("unknown", False), ("", None)])
+def test_an_answer_is_compared_with_the_label_of_its_request(label: str, correct: bool | None) -> None:
+    """Labels are names, so they hold for versions that number their classes differently."""
+    device = make_device()
+    event = submit(1, 1.0, decision((3, 3)))
+    device.handle(
+        msgspec.structs.replace(event, message=Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), label=label))
+    )
+    assert outcome_of(device.handle(computed(1, 1.0, 1.2, [LOGITS]))).correct is correct
+
+
 def test_energy_is_compute_above_idle_plus_radio() -> None:
     """Energy is (busy - idle power) * compute time, plus the radio's energy for the bytes and the sending time."""
     device = make_device()
