@@ -17,10 +17,11 @@ from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
 from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.network import evaluate_network
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, LocalSteps
-from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauController
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import num_bytes, seal
@@ -103,7 +104,7 @@ class _Federated:
             state = controller.next(state, report)
             if not state.discard and done.weights is not None:
                 self._weights = done.weights
-        return _evaluate(self._job, self._server, self._weights, self._up_bytes, tuple(taus), sum(map(clock.round_s, taus)))
+        return _evaluate(self._job, self._weights, self._up_bytes, tuple(taus), sum(map(clock.round_s, taus)))
 
     def _round(self, number: int, tau: int, *, compare: bool) -> Aggregated:
         decoded = [self._contribution(client, number, tau, compare=compare) for client in self._clients]
@@ -148,7 +149,7 @@ def _run_centralised(job: FitJob) -> JobResult:
         )
         assert done.weights is not None
         weights = done.weights
-    return _evaluate(job, server, weights, up_bytes, job.rounds * (job.tau.tau,), 0.0)
+    return _evaluate(job, weights, up_bytes, job.rounds * (job.tau.tau,), 0.0)
 
 
 def _upload(server: CentralTrainer, job: FitJob, client: int, name: str) -> int:
@@ -162,10 +163,8 @@ def _upload(server: CentralTrainer, job: FitJob, client: int, name: str) -> int:
     return up_bytes
 
 
-def _evaluate(
-    job: FitJob, server: ServerTrainer | CentralTrainer, weights: np.ndarray, up_bytes: int, taus: tuple[int, ...], seconds: float
-) -> JobResult:
-    network, splits = server.network, load_dataset(job.data.source).splits
+def _evaluate(job: FitJob, weights: np.ndarray, up_bytes: int, taus: tuple[int, ...], seconds: float) -> JobResult:
+    network, splits = make_job_network(job), load_dataset(job.data.source).splits
     flat.from_vector(network, weights)
     (accuracy, _), (validation, _), (_, loss) = (evaluate_network(network, splits[name]) for name in ("test", "validation", "train"))
     return JobResult(accuracy, loss, validation, up_bytes, taus, seconds)

@@ -109,7 +109,7 @@ def scenario_tables() -> dict[type, Table]:
             return
         found[kind.cls] = Table(PLACES.get(kind.cls, path), meaning, kind, [], in_array)
         meanings = field_docstrings(kind.cls)
-        for field in kind.fields:
+        for field in _written(kind):
             for member, is_item in _structs(field.type):
                 visit(f"{path}.{field.encode_name}".lstrip("."), meanings.get(field.name, ""), member, is_item)
 
@@ -124,7 +124,7 @@ def keys_of(found: Table) -> Iterator[Key]:
     meanings = field_docstrings(found.kind.cls)
     if found.kind.tag is not None:
         yield Key(str(found.kind.tag_field), "Kind of the rate.", "", "required", f"`{_toml(found.kind.tag)}`")
-    for field in found.kind.fields:
+    for field in _written(found.kind):
         names = NAMES.get((found.kind.cls, field.name))
         yield Key(
             name=field.encode_name,
@@ -133,6 +133,11 @@ def keys_of(found: Table) -> Iterator[Key]:
             default=_default(field),
             allowed=_codes(names) if names else _allowed(field.type),
         )
+
+
+def _written(kind: inspect.StructType) -> list[inspect.Field]:
+    """The fields that users write.  drlctl fills in the others."""
+    return [field for field in kind.fields if (kind.cls, field.name) != (FitJob, "facts")]
 
 
 def _section(found: Table) -> list[str]:

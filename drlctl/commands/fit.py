@@ -5,38 +5,96 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from drlctl.commands.fit_options import (
-    ClientsOption,
-    DataOption,
+    ON_MACHINES,
     JobSeedOption,
     RoundsOption,
     TauOption,
     as_settings,
     load_job_scenario,
+    load_own_data_scenario,
+    model_defaults,
+    model_settings,
     refuse_between,
 )
-from drlctl.commands.options import JsonOption, NameOption, OutOption, ScenarioArgument, SetOption, StateOption, WideOption
+from drlctl.commands.options import (
+    InsecureOption,
+    JsonOption,
+    NameOption,
+    OutOption,
+    SetOption,
+    SiteOption,
+    StateOption,
+    WideOption,
+    read_classes,
+)
 from drlctl.commands.report import show_run
+from drlctl.console.completion import complete_model, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.studies.fit.run import FitRun
+    from drlctl.workflows.jobs.own_data import OnClients
 
 
 def command(
     context: typer.Context,
-    scenario: ScenarioArgument = "calm",
-    clients: ClientsOption = None,
+    scenario: Annotated[
+        str,
+        typer.Argument(
+            help="A shipped scenario, or the path of a .toml file [default: calm; with --model, local].",
+            show_default=False,
+            autocompletion=complete_scenario,
+        ),
+    ] = "",
+    model: Annotated[
+        str,
+        typer.Option(
+            help="PyTorch model to train, as `drlctl models list` names it [default: the scenario's network].",
+            autocompletion=complete_model,
+        ),
+    ] = "",
+    head: Annotated[bool, typer.Option("--head", help="Train only the layer of --model that computes the logits.")] = False,
+    classes: Annotated[
+        Path | None, typer.Option(help="Text file with the names of the job's classes, one per line [default: those of the model].")
+    ] = None,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(help="Address of a running node: each device with data, their edge, and a cloud if it is the server [default: none]."),
+    ] = None,
+    insecure: InsecureOption = False,
+    site: SiteOption = None,
+    client: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Device of the site that takes part; may be repeated [default: all].")
+    ] = None,
+    data: Annotated[
+        str,
+        typer.Option(
+            help="On running nodes, the name that they have for their data [default: that of the model]. Else the data to divide: digits,"
+            " a folder, sensors:ARCHIVE, or for --model a .npz file [default: the scenario's]."
+        ),
+    ] = "",
+    clients: Annotated[
+        int | None, typer.Option(min=1, help="Start so many clients on this host, which divide the data [default: the scenario's].")
+    ] = None,
     architecture: Annotated[
         str, typer.Option(help="federated, hierarchical, centralised, gossip, split or local [default: the scenario's].")
     ] = "",
     rounds: RoundsOption = None,
+    epochs: Annotated[
+        int | None, typer.Option(min=1, help="Passes over a client's data per round, in place of --tau [default: with --model, 1].")
+    ] = None,
     tau: TauOption = "",
-    data: DataOption = "",
+    optimiser: Annotated[
+        Literal["sgd", "adamw"] | None, typer.Option(help="Optimiser of the clients [default: with --model adamw, else the scenario's].")
+    ] = None,
+    learning_rate: Annotated[
+        float | None, typer.Option(min=1e-12, help="Its learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's].")
+    ] = None,
     seed: JobSeedOption = None,
     settings: SetOption = None,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
@@ -49,24 +107,47 @@ def command(
 ) -> None:
     """Train a neural network on the data of the nodes.
 
-    Training is federated, hierarchical, centralised, by gossip, split, or local.  The command starts a cloud, edges and a device per client
-    as processes, each with its own data, and counts the bytes that cross the scenario's links.  Nodes save their state, so --resume
-    continues after a crash.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
+    With --model, your model is trained on the devices of this host's site, or on the nodes at --address, while they serve.  Each device
+    trains on all of its own data, and measures the accuracy on a part that it holds back.  No example leaves it.
 
+    With a scenario or --clients, the command starts a cloud, edges and devices on this host, which divide one data set.  It counts the
+    bytes that cross the scenario's links.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
+
+    The run's folder gets the state dict as weights.safetensors.  Nodes save their state, so --resume continues after a crash.
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
-    from drlctl.workflows.jobs import fitting
+    from drlctl.experiments.output.terminal import print_grid
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
-    options = as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data=data, seed=seed)
     refuse_between(given, settings or ())
-    chosen = load_job_scenario(scenario, [*options, *(settings or ())])
-    if running:
-        run_and_show(lambda progress, on_unfinished: fitting.fit_on_running(chosen.fit, state, progress), wide=wide, as_json=as_json)
-    elif resume is not None:
-        run_and_show(partial(fitting.resume, resume), wide=wide, as_json=as_json)
+    is_own = not ON_MACHINES.isdisjoint(given) or bool(model and not (scenario or clients or running))
+    names = read_classes(classes) if classes is not None else ()
+    options = [
+        *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_own else data, seed=seed),
+        *model_settings(model=model, head=head, classes=names, epochs=epochs, optimiser=optimiser, learning_rate=learning_rate),
+        *(settings or ()),
+    ]
+    if model and not scenario:
+        options = [*model_defaults(options), *options]
+    scenario = scenario or ("local" if model else "calm")
+    on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
+    start: Callable[..., FitRun]
+    if resume is not None:
+        start = partial(fitting.resume, resume, on_clients=on_clients)
+    elif is_own:
+        chosen = load_own_data_scenario(scenario, options, data)
+        if address:
+            found = machines.at_addresses(address, insecure=insecure)
+        else:
+            found = machines.of_site(site or site_dir(), client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
+        start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)
     else:
-        run_and_show(partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name), wide=wide, as_json=as_json)
+        chosen = load_job_scenario(scenario, options)
+        here = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
+        start = (lambda progress, on_unfinished: fitting.fit_on_running(chosen.fit, state, progress)) if running else here
+    run_and_show(start, wide=wide, as_json=as_json)
 
 
 def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool) -> None:
@@ -86,6 +167,9 @@ def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool) -> 
             note(how_to_go_on(ended_early))
         raise
     if run.folder:
-        show_run(RunFolder(Path(run.folder)), wide=wide, as_json=as_json)
+        folder = RunFolder(Path(run.folder))
+        show_run(folder, wide=wide, as_json=as_json)
+        if folder.weights.exists():
+            note(f"weights: {folder.weights}")
     else:
         show(run, fit_report(run, {}), wide=wide, as_json=as_json)

@@ -26,6 +26,10 @@ JobSeedOption = Annotated[
     int | None, typer.Option(min=0, help="Seed of the first weights, the partition and the minibatches [default: the scenario's].")
 ]
 
+LEARNING_RATES = {"adamw": 1e-3, "sgd": 1e-2}
+"""The defaults for a model.  Source: torch's default for AdamW, and its tutorial on transfer learning for the order of SGD's."""
+OWN_DATA_DEADLINE_S = 3600.0
+"""Default time limit of a round on the clients' own data.  Rounds notice a client that has gone much earlier."""
 MINIBATCH_SEEDS = 1000
 """Distance between the minibatch seeds of two jobs; each client adds its number."""
 SENSOR_NETWORK = "drlctl.runtime.models.networks.compact:activity_cnn"
@@ -48,6 +52,8 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 
 NOT_WHERE_IT_RUNS = frozenset({"clients", "out", "name"})
 """Options that the running system has settled already."""
+ON_MACHINES = frozenset({"address", "site", "client"})
+"""Options that choose running nodes with their own data."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
 """Keys that differ between the jobs of `drlctl study fit`."""
 
@@ -66,6 +72,43 @@ def as_settings(
     elif tau:
         raise typer.BadParameter(f"tau is a number of local steps or 'adaptive', got {tau!r}", param_hint="--tau")
     return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value is not None]
+
+
+def model_settings(
+    *, model: str, head: bool, classes: Sequence[str], epochs: int | None, optimiser: str | None, learning_rate: float | None
+) -> list[str]:
+    """The same for the options about a model and its optimiser."""
+    values = {
+        "model": model,
+        "head_only": head,
+        "data.classes": list(classes),
+        "local.epochs": epochs,
+        "local.optimiser": optimiser,
+        "local.learning_rate": learning_rate,
+    }
+    return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value]
+
+
+def model_defaults(settings: Sequence[str]) -> list[str]:
+    """The settings that go before these for --model without a scenario: AdamW and one epoch per round, where the others allow that."""
+    values = {key.strip(): value.strip('" ') for key, _, value in (setting.partition("=") for setting in settings)}
+    needs_sgd = values.get("fit.tau.rule") == "adaptive" or "fit.local.momentum" in values
+    optimiser = values.get("fit.local.optimiser", "sgd" if needs_sgd else "adamw")
+    is_averaged = values.get("fit.architecture", "federated") in {"federated", "hierarchical"}
+    counts_epochs = is_averaged and not keys_below(settings, ("fit.tau", "fit.stragglers"))
+    rate = LEARNING_RATES.get(optimiser, LEARNING_RATES["sgd"])
+    return [f"fit.local.optimiser={optimiser}", f"fit.local.learning_rate={rate}", f"fit.local.epochs={int(counts_epochs)}"]
+
+
+def load_own_data_scenario(name_or_path: str, settings: Sequence[str], data: str) -> Scenario:
+    """The scenario of a job on the data that clients have under the name `data`, or else under that of the model."""
+    from msgspec.structs import replace
+
+    settled = keys_below(settings, ("topology", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.source"))
+    refuse_beside("--model", "the running nodes have their own places and data", settled)
+    scenario = load_job_scenario(name_or_path, [f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *settings, "fit.data.partition=own"])
+    named = replace(scenario.fit.data, source=data or scenario.fit.model)  # as a setting, it would become a path if this host has one
+    return replace(scenario, fit=replace(scenario.fit, data=named))
 
 
 def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
@@ -110,9 +153,20 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
         refuse_beside("--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json"}))
     if "running" in given:
         settled = [*_spelt(NOT_WHERE_IT_RUNS.intersection(given)), *keys_below(settings, ("topology", "fit.data.num_clients"))]
+        settled += _spelt(ON_MACHINES.intersection(given))
         refuse_beside("--running", "the running system has one client, and no run folder is written", settled)
     elif "state" in given:
         raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
+    if "epochs" in given:
+        refuse_beside("--epochs", "a round has epochs or tau steps", _spelt({"tau"}.intersection(given)))
+    if "address" in given:
+        refuse_beside(
+            "--address", "the devices at these addresses are the clients", _spelt({"clients", "client", "site"}.intersection(given))
+        )
+    elif "insecure" in given:
+        raise typer.BadParameter("it has an effect only with --address; leave it out", param_hint="--insecure")
+    elif "clients" in given:
+        refuse_beside("--clients", "it starts nodes on this host", _spelt(ON_MACHINES.intersection(given)))
 
 
 def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:

@@ -7,7 +7,15 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import MachineNameOption, ProviderOption, ServiceOption
+from drlctl.commands.options import (
+    AllowNetworkOption,
+    MachineNameOption,
+    NodeDataOption,
+    ProviderOption,
+    ServiceOption,
+    TrainOnOption,
+    named_paths,
+)
 from drlctl.console.output import note
 
 
@@ -40,6 +48,9 @@ def command(
         ),
     ] = None,
     provider: ProviderOption = None,
+    data: NodeDataOption = None,
+    allow_network: AllowNetworkOption = None,
+    train_on: TrainOnOption = None,
     folder: Annotated[
         Path | None,
         typer.Option(help="Folder for its keys, settings and models [default: $DRLCTL_MACHINE or ~/.local/share/drlctl/machine]."),
@@ -50,12 +61,15 @@ def command(
 
     The machine makes a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
     and its options, so later `drlctl join` alone starts it, also while the controller is away.  A device only connects outwards.
+
+    With --data, a device trains on these data in the jobs that its edge passes on.  `--data ''` ends that.
     """
     from msgspec.structs import replace
 
     from drlctl.runtime.errors import InvalidInput
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
+    from drlctl.runtime.training.data.allowed import DATASET
     from drlctl.serving.site.folder import machine_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
     from drlctl.serving.site.tokens import decode_token
@@ -73,6 +87,11 @@ def command(
     if machine is None:
         raise InvalidInput("this machine has not joined a site: give the token that `drlctl init` or `drlctl token new` prints")
     given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None)
+    given = replace(given, data=named_paths(filter(None, data)) if data else None, train_on=train_on)
+    if allow_network:
+        given = replace(given, networks=tuple(filter(None, allow_network)))
+    if allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
+        given = replace(given, code_dir=str(Path.cwd()))
     changed = replace(machine, options=machine.options.changed(given), controller_host=controller or machine.controller_host)
     node_config(folder, changed)
     pages = pages_of(folder, changed)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from drlctl.commands.options import JsonOption, WideOption, split_names
+from drlctl.commands.options import JsonOption, WideOption, read_classes, split_names
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine, print_json
 from drlctl.runtime.errors import InvalidConfig
@@ -127,7 +127,7 @@ def add_command(
         answer=answer,
         output=output,
         scores=scores,
-        classes=_read_classes(classes) if classes is not None else None,
+        classes=read_classes(classes) if classes is not None else None,
         boxes=boxes,
         min_confidence=min_confidence,
         max_overlap=max_overlap,
@@ -253,14 +253,3 @@ def _numbers(option: str, text: str) -> tuple[float, ...] | None:
         return tuple(float(part) for part in text.split(",") if part) or None
     except ValueError as exc:
         raise InvalidConfig(f"{option} must be numbers with commas between them, like 0.485,0.456,0.406; got {text!r}") from exc
-
-
-def _read_classes(path: Path) -> tuple[str, ...]:
-    """The lines of a file.  An empty one between others keeps its place, under its number."""
-    try:
-        lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
-    except (OSError, UnicodeDecodeError) as exc:
-        raise InvalidConfig(f"cannot read the names of classes from {path}: {exc}") from exc
-    if not lines:
-        raise InvalidConfig(f"{path} must have the name of a class in each line, but is empty")
-    return tuple(line.strip() or str(number) for number, line in enumerate(lines))

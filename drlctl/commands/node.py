@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, ProviderOption, SetOption, pages_config
+from drlctl.commands.options import (
+    AllowNetworkOption,
+    CertificateOption,
+    InsecureOption,
+    KeysOption,
+    NodeDataOption,
+    ProviderOption,
+    SetOption,
+    TrainOnOption,
+    named_paths,
+    pages_config,
+)
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
 
 
@@ -102,21 +112,9 @@ def command(
         bool | None,
         typer.Option("--preload/--no-preload", help="Load all models before serving [default: only those of folders]."),
     ] = None,
-    allow_network: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="MODULE:FACTORY",
-            help="Network that training jobs may build here, in addition to drlctl's own; may be repeated [default: none]. Jobs choose its"
-            " arguments, so do not allow a factory that opens files by name.",
-        ),
-    ] = None,
-    data: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME=PATH",
-            help="Data set or checkpoint that training jobs may read here, and its name for them; may be repeated [default: only digits].",
-        ),
-    ] = None,
+    allow_network: AllowNetworkOption = None,
+    data: NodeDataOption = None,
+    train_on: TrainOnOption = None,
     state_dir: Annotated[
         Path | None,
         typer.Option(help="Folder for the state of training jobs [default: none is saved]."),
@@ -132,6 +130,7 @@ def command(
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
+    from drlctl.runtime.factory import import_from_here
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.node.config import NodeConfig
     from drlctl.runtime.training.access import TrainingAccess
@@ -145,6 +144,8 @@ def command(
         require("otel")
     if released and (not controller or model_dir or model):
         raise typer.BadParameter("give it with --controller, and without --model-dir and --model", param_hint="--released")
+    if allow_network or data:
+        import_from_here()
     pages = pages_config(http, certificate, keys, insecure, listen) if http else None
     chosen = load_scenario(scenario or ("congested" if emulate else "local"), allow_network or (), settings=settings)
     given = NodeConfig(
@@ -162,7 +163,9 @@ def command(
         model_dirs=tuple(map(str, model_dir or ())),
         models=tuple(model or ()),
         preload=preload,
-        training=TrainingAccess(networks=tuple(allow_network or ()), data=_named_paths(data or ()), state_dir=str(state_dir or "")),
+        training=TrainingAccess(
+            networks=tuple(allow_network or ()), data=named_paths(data or ()), state_dir=str(state_dir or ""), train_on=train_on or ""
+        ),
         keys=str(find_keys(keys, insecure, listen) or ""),
         insecure=insecure,
         grace_s=grace,
@@ -182,14 +185,3 @@ def command(
 
     with closing(Traces(traces, config.name, max_traces)) as sender:
         raise typer.Exit(serve(config, pages, sender.add, make_front, chosen))
-
-
-def _named_paths(options: Iterable[str]) -> dict[str, str]:
-    """`NAME=PATH` as a dict.  Raises a usage error."""
-    pairs = {}
-    for option in options:
-        name, _, path = option.partition("=")
-        if not name or not path:
-            raise typer.BadParameter(f"give NAME=PATH, like cifar=/data/cifar-10, got {option!r}", param_hint="--data")
-        pairs[name] = path
-    return pairs

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
+from drlctl.runtime.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from drlctl.serving.http_status import PagesConfig
@@ -66,6 +67,32 @@ MachineNameOption = Annotated[
 ]
 ServiceOption = Annotated[
     bool, typer.Option("--service", help="Install systemd units, with sudo, that run it now and after each boot, and then return.")
+]
+AllowNetworkOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow-network",
+        metavar="MODULE:FACTORY",
+        help="Network that training jobs may build here, in addition to drlctl's own; timm or transformers allows the networks of that"
+        " library. May be repeated [default: none]. Jobs choose its arguments, so do not allow a factory that opens files by name.",
+    ),
+]
+NodeDataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--data",
+        metavar="NAME=PATH",
+        help="Data that training jobs may read here, and their name for them: a folder with a subfolder for each class, a .npz file, or"
+        " dataset:MODULE:FACTORY for a torch Dataset. May be repeated [default: only digits].",
+    ),
+]
+TrainOnOption = Annotated[
+    str | None,
+    typer.Option(
+        "--train-on",
+        metavar="DEVICE",
+        help="cpu, cpu:CORES, cuda, cuda:NUMBER or mps [default: for its own data a CUDA GPU, or else all cores].",
+    ),
 ]
 ProviderOption = Annotated[
     list[str] | None,
@@ -164,3 +191,25 @@ def pages_config(http: str, certificate: Path | None, keys: Path | None, insecur
 
     keys = find_keys(keys, insecure, *others, f"http://{http}")
     return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
+
+
+def read_classes(path: Path) -> tuple[str, ...]:
+    """The lines of a file.  An empty one between others keeps its place, under its number."""
+    try:
+        lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
+    except (OSError, UnicodeDecodeError) as exc:
+        raise InvalidConfig(f"cannot read the names of classes from {path}: {exc}") from exc
+    if not lines:
+        raise InvalidConfig(f"{path} must have the name of a class in each line, but is empty")
+    return tuple(line.strip() or str(number) for number, line in enumerate(lines))
+
+
+def named_paths(options: Iterable[str]) -> dict[str, str]:
+    """`NAME=PATH` as a dict.  Paths that exist become absolute.  Raises a usage error."""
+    pairs = {}
+    for option in options:
+        name, _, path = option.partition("=")
+        if not name or not path:
+            raise typer.BadParameter(f"give NAME=PATH, like cifar=/data/cifar-10, got {option!r}", param_hint="--data")
+        pairs[name] = str(Path(path).absolute()) if Path(path).exists() else path
+    return pairs

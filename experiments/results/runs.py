@@ -79,6 +79,7 @@ class RunFolder:
         self.training = path / "training"
         self.rounds = path / "rounds.jsonl"
         self.nodes = path / "nodes"
+        self.weights = path / "weights.safetensors"
         self.summary = path / "summary.json"
         self.tables = path / "tables"
         self.report = path / "report.html"

@@ -18,6 +18,7 @@ Only durations are compared across hosts.
     site.py                 how a machine joins a site
     training_job.py, learning_task.py, computation_aware.py    configuration of a training job
     training.py             start, rounds and end of a training job
+    weights.py              first and last weights of a job, and large tensors in parts
     raw_training_data.py    split and centralised training
     secure_aggregation.py   key exchange and unmasking
 """
@@ -87,7 +88,7 @@ from drlctl.runtime.messages.edges import (
     TakeOver,
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
-from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, NetworkSpec, TransferSpec
+from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, ModelFacts, NetworkSpec, TransferSpec
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.releases import (
     NodeReport,
@@ -116,6 +117,8 @@ from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, 
 from drlctl.runtime.messages.training import (
     Contribution,
     Declined,
+    Enrolment,
+    FitInvite,
     FitPhase,
     FitQuery,
     FitReady,
@@ -129,11 +132,15 @@ from drlctl.runtime.messages.training import (
     Role,
     Round,
     RoundRecord,
+    Score,
+    Scoring,
     SetTau,
+    Tally,
     TrainingMessage,
     UpdateHeader,
 )
 from drlctl.runtime.messages.training_job import MIN_HIDDEN, Architecture, FitJob, LocalSpec, PrivacyConfig, TauSpec
+from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery
 
 Message = (
     Submit

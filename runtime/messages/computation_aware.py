@@ -76,11 +76,13 @@ def check_stragglers(job: FitJob, spec: StragglerSpec) -> None:
         )
     if not spec.copies:
         return
-    if job.data.private or job.data.partition == "subject" or job.privacy is not None:
+    if job.data.private or job.data.partition in {"subject", "own"} or job.privacy is not None:
         raise ValueError(
             f"stragglers.rule {spec.rule!r} gives each part of the data to {spec.tolerated + 1} clients, and these data are private:"
             " they may not be copied; use `leave_out`, which copies nothing"
         )
+    if job.local.epochs:
+        raise ValueError(f"stragglers.rule {spec.rule!r} needs the same number of steps for every part: give tau in place of local.epochs")
     if job.compressor != "identity" or job.tau.rule != "fixed" or job.local.momentum:
         raise ValueError(
             f"stragglers.rule {spec.rule!r} needs equal updates from every client that holds a part: compressor 'identity', a fixed tau and"

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from drlctl.runtime.config import NameOrPath, check_ranges
-from drlctl.runtime.messages.common import AtLeastOne, Count, Positive
+from drlctl.runtime.messages.common import AtLeastOne, Count, Positive, TensorSpec, Version
 
 
 class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -19,6 +19,38 @@ class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Keyword arguments of the factory."""
 
 
+class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What nodes need to train a model that only the trainer's host has.  runtime/training/model.py fills it in."""
+
+    version: Version
+    input: TensorSpec
+    """Of one example, with a batch of one. Pictures are uint8 [1, C, H, W]."""
+    input_name: str = ""
+    """The keyword by which the network takes it. Empty: by position."""
+    pictures: dict[str, Any] | None = None
+    """The fields of a PictureSpec, for a model of pictures."""
+    scales_pixels: bool = False
+    """Whether the network takes pictures as floats, normalised as `pictures` says."""
+    is_channels_last: bool = False
+    sampling_rate_hz: Count = 0
+    """Of sounds, for a model whose input is their samples."""
+    standardises_sounds: bool = False
+    outputs: tuple[Count, ...] = (0,)
+    """The places of the exits among the tensors that the network returns."""
+    has_softmax: bool = False
+    """Whether the exits return probabilities."""
+    heads: tuple[str, ...] = ()
+    """Names of the layers that compute one value for each class."""
+    layout: str = ""
+    """Digest of the names and shapes of the weights."""
+    num_trained: Count = 0
+    """Values with gradients."""
+    num_parameters: Count = 0
+    """These and the running statistics, which every round sends (runtime/training/common/flat.py)."""
+    num_frozen: Count = 0
+    """The other values, which a client gets once."""
+
+
 class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The examples of a job, and their partition among the clients."""
 
@@ -26,8 +58,11 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Data set: `digits`, a path as `drlctl models build --data` takes it, or `sensors:PATH` for the phone-sensor archive.
 
     A node looks the name up among the data sets that its operator has named (runtime/training/access.py)."""
-    partition: Literal["iid", "dirichlet", "subject"] = "dirichlet"
-    """Division among clients: at random, skewed by label (Dirichlet), or by the person who recorded the examples."""
+    partition: Literal["iid", "dirichlet", "subject", "own"] = "dirichlet"
+    """Division among clients: at random, skewed by label (Dirichlet), or by the person who recorded the examples. `own`: nothing is
+    divided, because each client has other data under the name `source`. `drlctl fit` sets that for running nodes."""
+    held_back: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
+    """With `fit.model`: share of the examples on which accuracy is measured, unless the data have a part for validation or tests."""
     alpha: Positive = 0.5
     """Concentration of the Dirichlet distribution. The smaller it is, the more the clients' labels differ."""
     num_clients: AtLeastOne = 8
@@ -35,7 +70,7 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     seed: int = 0
     """Seed of the division."""
     classes: tuple[str, ...] = ()
-    """Classes to use, numbered anew in this order. Default: all."""
+    """Classes to use, numbered anew in this order. Default: all; with `fit.model`, those of the model."""
     subjects: tuple[int, ...] = ()
     """Phone-sensor archive only: numbers of the people whose examples are used. Default: all."""
     root_fraction: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
@@ -49,6 +84,13 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         check_ranges(self)
         if len(set(self.classes)) != len(self.classes) or len(set(self.subjects)) != len(self.subjects):
             raise ValueError(f"expected each class and each subject once, got {self.classes} and {self.subjects}")
+        if self.is_own and (self.root_fraction or self.examples_per_client or self.subjects):
+            raise ValueError("each client uses all of its own data: leave out root_fraction, examples_per_client and subjects")
+
+    @property
+    def is_own(self) -> bool:
+        """Whether each client has data of its own, and the server has none."""
+        return self.partition == "own"
 
 
 # ----------------------------------------------------------------

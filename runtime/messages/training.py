@@ -3,9 +3,10 @@
 session ──FitStart──► every node ──FitReady──► session          the job's configuration and the node's role
 client  ──Join──────► aggregator                                 repeated until the first Round arrives
 aggregator ──Round──► clients ──Contribution──► aggregator       weights down, updates up
+session ──FitInvite─► edge ──► devices ──Enrolment──► session    for devices that the session cannot reach
 session ──FitQuery──► server ──FitReport──► session              progress
 
-Split and centralised training have further messages (raw_training_data.py).
+Split and centralised training have further messages (raw_training_data.py), and so have large weights (weights.py).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from drlctl.runtime.messages.learning_task import MAX_DIGEST_CHARS
 from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.secure_aggregation import Masking, MaskingMessage
 from drlctl.runtime.messages.training_job import FitJob
+from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery
 
 Role = Literal["root", "aggregator", "relay", "server", "client", "observer", "peer"]
 """A node's role in a job. `root`: the server above all clients. `aggregator`: an edge that averages its clients' updates.
@@ -28,6 +30,8 @@ server have `peer`s that train and an `observer` that evaluates them."""
 
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
+Scoring = Literal["no", "first", "only"]
+"""Whether a client measures a round's weights on its held-back data: before its local steps, or in their place."""
 
 
 # ---------------------------------------------------------------- session and nodes
@@ -53,6 +57,42 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_parameters: int
     resumed_round: int = 0
     """Rounds that an earlier run of the job completed, from the node's state folder."""
+    num_held_back: Count = 0
+    """Examples of a client with its own data that only measure accuracy."""
+    classes: bytes = b""
+    """One bit for each class of the job: whether such a client trains on examples of it."""
+    hardware: Annotated[str, msgspec.Meta(max_length=100)] = ""
+    """On what a client trains: `4 cores`, or the name of a GPU."""
+    data_digest: Digest = ""
+    """Of the files that the job divides among its clients. All nodes must have the same."""
+    keeps_state: bool = False
+    """Whether the node saves the job's state."""
+
+
+class FitInvite(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Session to edge, and edge to its devices: these devices are the clients of a job on their own data.
+
+    The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats it, so devices may come at any time.
+    """
+
+    request_id: int
+    job: FitJob
+    clients: tuple[str, ...]
+
+
+class Enrolment(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A device's answer to FitInvite. Without `ready` and `error`, it is still loading."""
+
+    request_id: int = 0
+    job: str
+    client: Name
+    ready: FitReady | None = None
+    error: str = ""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the device is ready, or has refused."""
+        return self.ready is not None or bool(self.error)
 
 
 class FitQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -76,6 +116,19 @@ class MaskingCost(msgspec.Struct, frozen=True, kw_only=True):
     """Time from the last update until enough clients had revealed their shares."""
 
 
+class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """How well some weights do on one client's held-back examples."""
+
+    num_right: Count
+    num_examples: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
+    loss: NotNegative
+    """Mean cross entropy."""
+
+    def __post_init__(self) -> None:
+        if self.num_right > self.num_examples:
+            raise ValueError(f"expected at most {self.num_examples} right answers, got {self.num_right}")
+
+
 class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The record of one global round, measured by the server. Energy is modelled."""
 
@@ -91,7 +144,8 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     loss: float
     """Training loss of the clients' minibatches, weighted by examples."""
     accuracy: float | None = None
-    """Accuracy of the new weights on the test split; `local`: mean over the clients' weights. None without an evaluation."""
+    """Accuracy of the new weights on the test split, or on all of `held_back`; `local`: mean over the clients' weights. None without an
+    evaluation."""
     test_loss: float | None = None
     compute_s: float
     """Computation of the slowest client, emulated slowness included."""
@@ -124,6 +178,10 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Estimates of (rho, beta, delta) for adaptive tau (runtime/training/tau/adaptive.py); None if clients did not measure them."""
     air: AirCost | None = None
     """The MODELLED upload over the air, if the job has one. The measured times and bytes are those of the messages on the links."""
+    held_back: dict[str, Tally] = {}
+    """Client -> the result of the new weights on its held-back data, in a job on the clients' own data."""
+    held_back_before: dict[str, Tally] = {}
+    """The same for the job's first weights. Only the first round has it."""
 
 
 class FitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -145,10 +203,12 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class FitStop(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Session to node: leave the job. State on disk is kept."""
+    """Session to node: leave the job. An edge passes it on to the devices that it has invited."""
 
     request_id: int
     job: str
+    erase: bool = False
+    """Whether to remove the job's state from the disk."""
 
 
 class SetTau(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -172,6 +232,8 @@ class Join(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_examples: Count
     base: Digest = ""
     """Digest of the base network that the client holds. A client that needs another one receives it with its next Round."""
+    is_busy: bool = False
+    """Whether it is only a sign of life, because the client trains, or weights are on their way."""
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -201,6 +263,17 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Test loss of these weights, or of the last evaluated ones; None without an evaluation or a finite loss."""
     drift: Fraction | None = None
     """Client drift of the previous round; None if the server does not measure it."""
+    scoring: Scoring = "no"
+
+
+class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Client to server, before its answer to a Round: how well that round's weights do. Edges pass it on."""
+
+    job: str
+    client: Name
+    num_rounds: Count
+    """As in the Round."""
+    tally: Tally
 
 
 class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -269,12 +342,15 @@ class PeerState(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 TrainingMessage = (
     FitStart
     | FitReady
+    | FitInvite
+    | Enrolment
     | FitQuery
     | FitReport
     | FitStop
     | SetTau
     | Join
     | Round
+    | Score
     | Contribution
     | Declined
     | Wanted
@@ -284,4 +360,8 @@ TrainingMessage = (
     | Gossip
     | PeerState
     | MaskingMessage
+    | WeightsQuery
+    | Weights
+    | TensorPart
+    | PartTaken
 )

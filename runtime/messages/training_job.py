@@ -9,13 +9,18 @@ import msgspec
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, AtLeastOne, Count, Name, NotNegative, Positive
 from drlctl.runtime.messages.computation_aware import SUMMED, AirSpec, StragglerSpec, check_air, check_stragglers
-from drlctl.runtime.messages.learning_task import DataSpec, NetworkSpec, TransferSpec
+from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec, TransferSpec
 
 
 def check_combination(job: FitJob) -> None:
     """Raise ValueError for settings that contradict each other."""
     if job.root == "edge" and job.architecture in {"hierarchical", "split"}:
         raise ValueError(f"{job.architecture!r} needs edges between the clients and the server: set root to 'cloud'")
+    if job.model:
+        _check_model(job)
+    if job.data.is_own:
+        _check_own_data(job)
+    _check_local_steps(job)
     if job.architecture in {"local", "centralised", "split", "gossip"}:
         _check_without_updates(job)
     _check_hierarchical(job)
@@ -32,6 +37,53 @@ def check_combination(job: FitJob) -> None:
         check_stragglers(job, job.stragglers)
     if job.air is not None:
         check_air(job)
+
+
+AVERAGED = ("federated", "hierarchical")
+NO_OWN_DATA: dict[str, str] = {
+    "centralised": "it copies the examples to the server",
+    "split": "it sends activations of every example, from which the edge can rebuild it",
+    "gossip": "its observer measures accuracy on a test set of its own",
+    "local": "its observer measures accuracy on a test set of its own",
+}
+"""Architecture -> why it does not train on data that stay with their clients."""
+
+
+def _check_model(job: FitJob) -> None:
+    """The weights of a model reach the clients through the server."""
+    if job.transfer is not None:
+        raise ValueError(f"the job starts from the weights of {job.model!r}, so it needs no base: leave out transfer, and see head_only")
+    if job.architecture == "local":
+        raise ValueError(f"clients of a `local` job receive no weights, so they cannot start from {job.model!r}: use `federated`")
+    if job.architecture == "split" and job.facts is not None and job.facts.has_softmax:
+        raise ValueError(f"`split` needs a network that returns logits, and {job.model!r} returns probabilities: use `federated`")
+    if (job.head_only or (job.facts is not None and job.facts.num_frozen)) and job.architecture not in AVERAGED:
+        raise ValueError(
+            f"{job.architecture!r} has no frozen layers because {NO_TRANSFER[job.architecture]}: train the whole network, or use "
+            "`federated` or `hierarchical`"
+        )
+
+
+def _check_own_data(job: FitJob) -> None:
+    if job.architecture in NO_OWN_DATA:
+        raise ValueError(
+            f"{job.architecture!r} cannot train on the clients' own data because {NO_OWN_DATA[job.architecture]}: use `federated` or "
+            "`hierarchical`, or try it on this host with --data FOLDER"
+        )
+    if not job.model:
+        raise ValueError("a job on the clients' own data needs a model, which fixes the classes and the preprocessing: give --model")
+
+
+def _check_local_steps(job: FitJob) -> None:
+    if job.head_only and not job.model:
+        raise ValueError("head_only needs a model, whose other layers are trained already: give --model")
+    if job.local.epochs and (job.architecture not in AVERAGED or job.tau.rule != "fixed"):
+        raise ValueError(
+            "local.epochs needs the `federated` or `hierarchical` architecture and a fixed tau, which it replaces; "
+            f"got {job.architecture!r} and {job.tau.rule!r}"
+        )
+    if job.local.optimiser != "sgd" and (job.tau.rule == "adaptive" or job.local.momentum):
+        raise ValueError(f"adaptive tau and local.momentum belong to the optimiser 'sgd', got {job.local.optimiser!r}")
 
 
 def _check_without_updates(job: FitJob) -> None:
@@ -142,8 +194,14 @@ Architecture = Literal["local", "federated", "hierarchical", "centralised", "gos
 class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Local training of a client."""
 
+    optimiser: Literal["sgd", "adamw"] = "sgd"
+    """A client's optimiser. AdamW begins anew in each round, because its moments belong to weights that the average has replaced."""
     learning_rate: Positive = 0.1
-    """Learning rate of a client's SGD."""
+    """Learning rate of the optimiser."""
+    weight_decay: NotNegative = 0.0
+    """Weight decay of the optimiser."""
+    epochs: Count = 0
+    """Passes over a client's examples in each round, in place of tau steps. 0: tau steps."""
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     """Momentum of a client's SGD, kept from round to round. It costs accuracy where the labels of the clients differ.
 
@@ -203,7 +261,13 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     name: Name = "fit"
     """Name of the job, without slashes or a leading dot."""
     network: NetworkSpec = NetworkSpec()
-    """Network to train."""
+    """Network to train, if there is no `model`."""
+    model: str = ""
+    """PyTorch model to train, as `drlctl models list` names it. The job takes its network, weights and preprocessing. Default: none."""
+    head_only: bool = False
+    """With `model`: train only the layer that computes the logits."""
+    facts: ModelFacts | None = None
+    """What nodes need to know about `model`. drlctl fills it in."""
     data: DataSpec = DataSpec()
     """Data set and its division among clients."""
     architecture: Architecture = "federated"
@@ -272,3 +336,8 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if self.edge_rounds > 1 and self.architecture != "hierarchical":
             raise ValueError(f"edge_rounds > 1 belong to the hierarchical architecture, not to {self.architecture!r}")
         check_combination(self)
+
+    @property
+    def clients_need_base(self) -> bool:
+        """Whether clients get weights from the server in addition to those that they train."""
+        return self.facts.num_frozen > 0 if self.facts is not None else self.transfer is not None and self.transfer.clients_need_base

@@ -19,6 +19,8 @@ from drlctl.runtime.messages import (
     Contribution,
     Decided,
     Declined,
+    Enrolment,
+    FitInvite,
     FitQuery,
     FitStart,
     FitStop,
@@ -31,6 +33,7 @@ from drlctl.runtime.messages import (
     Measure,
     Message,
     OfferQuery,
+    PartTaken,
     PeerState,
     Ping,
     Redirect,
@@ -38,15 +41,19 @@ from drlctl.runtime.messages import (
     ResumeEpisode,
     Revealed,
     Rollout,
+    Score,
     SetTau,
     SplitStep,
     StartEpisode,
     StatusQuery,
     Submit,
     TakeOver,
+    TensorPart,
     Tier,
     Upload,
     Uploaded,
+    Weights,
+    WeightsQuery,
     Work,
 )
 from drlctl.runtime.protocol.events import Source
@@ -55,22 +62,26 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
 """Reasons that are logged. They can contain text of the sender, who could fill the disk."""
-_FROM_CLIENTS = (Join, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
+_FROM_CLIENTS = (Join, Enrolment, Score, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
 _COPYING = (OfferQuery, ManifestQuery, ChunkQuery)
 _EPISODES = (StartEpisode, ResumeEpisode)
+_PARTS = (TensorPart, PartTaken)
+_JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery, ChunkQuery),
     "controller": (StatusQuery,),
-    "trainer": (FitStart, FitStop, FitQuery, SetTau, Measure, StatusQuery, ManifestQuery, ChunkQuery),
+    "trainer": (*_JOBS, *_PARTS, Measure, StatusQuery, ManifestQuery, ChunkQuery),
     "learner": (StatusQuery,),
-    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_COPYING, *_FROM_CLIENTS),
+    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, *_COPYING, *_FROM_CLIENTS),
     "edge": (CacheQuery, *_COPYING),
     "operator": (TakeOver, Redirect, OfferQuery, StatusQuery),
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - {ManifestQuery, ChunkQuery}
+_ALSO_FROM_ABOVE = frozenset((ManifestQuery, ChunkQuery, FitInvite, FitStop, *_PARTS))
+"""A device follows its edge's invitation only if its operator has allowed that (runtime/training/access.py)."""
+_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
 _OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
 
 

@@ -6,35 +6,58 @@ Jobs arrive over the network, so a node imports and opens only what its operator
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import msgspec
 
 from drlctl.runtime.config import FilePath, NameOrPath, named_files
-from drlctl.runtime.errors import NotAllowed
+from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.files import below
-from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, TransferSpec
+from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role, TransferSpec
 from drlctl.runtime.models.networks import NETWORKS
+from drlctl.runtime.training.data.allowed import DATASET, AllowedDataset
+
+LIBRARIES = {f"drlctl.runtime.models.added.hub_architectures:{name}": name for name in ("timm", "transformers")}
+"""Factory of the networks of a library -> the name by which an operator allows it."""
+TRAIN_ON = re.compile(r"cpu(:[1-9]\d{0,3})?|cuda(:\d{1,2})?|mps|")
 
 
 class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What a node's operator allows training jobs, in addition to drlctl's own networks and built-in data sets."""
 
     networks: tuple[str, ...] = ()
-    """Full names `package.module:factory`. Jobs choose the arguments, so list no factory that opens files named in its arguments."""
+    """Full names `package.module:factory`, or `timm` or `transformers` for their networks. Jobs choose the arguments, so list no factory
+    that opens files named in its arguments."""
     data: dict[str, NameOrPath] = {}
-    """Name -> path of a data set or a checkpoint. The path of a phone-sensor archive begins with `sensors:`."""
+    """Name -> path of a data set or a checkpoint. The path of a phone-sensor archive begins with `sensors:`.
+
+    `dataset:package.module:factory` is a callable that returns a torch Dataset."""
     state_dir: FilePath = ""
-    """Folder below which jobs save their state and look up checkpoints of earlier jobs. If empty, jobs that save state are refused."""
+    """Folder below which jobs save their state and look up checkpoints of earlier jobs. If empty, jobs that save state are refused;
+    those on the clients' own data run without saving it."""
     private: bool = False
     """Whether the node's examples must stay on it, whatever a job says about its data."""
 
-    def resolve(self, job: FitJob) -> FitJob:
-        """The job with this node's paths in place of the names in it. Imports nothing.
+    follows_edge: bool = False
+    """Whether a device takes jobs on its own data from its edge, and not only from a trainer who connects to it."""
+    train_on: str = ""
+    """`cpu`, `cpu:CORES`, `cuda`, `cuda:NUMBER` or `mps`. Empty: for its own data a CUDA GPU or else all cores, for other jobs one core."""
+
+    def __post_init__(self) -> None:
+        if TRAIN_ON.fullmatch(self.train_on) is None:
+            raise InvalidConfig(f"a node trains on cpu, cpu:CORES, cuda, cuda:NUMBER or mps, got {self.train_on!r}")
+
+    def resolve(self, job: FitJob, role: Role = "client", *, is_invited: bool = False) -> FitJob:
+        """The job with this node's paths in place of the names in it. Imports nothing. `is_invited`: the job comes from the node above.
 
         Raises NotAllowed for the first name that the operator has not allowed, and for a job that would copy private examples.
         """
+        if is_invited and not (self.follows_edge and job.data.is_own):
+            raise NotAllowed("this device takes no jobs from its edge: its operator allows those on its own data with `drlctl join --data`")
+        if job.data.is_own:
+            return self._resolve_own(job, role)
         if self.private and job.architecture == "centralised":
             raise NotAllowed("`centralised` copies examples to the server, and this node's scenario has fit.data.private: use `federated`")
         self._check_network(job.network)
@@ -44,6 +67,21 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             folder=self._resolve_state(job.folder) if job.folder else "",
             transfer=self._resolve_transfer(job.transfer) if job.transfer is not None else None,
         )
+
+    def _resolve_own(self, job: FitJob, role: Role) -> FitJob:
+        """Only clients have data and build the network."""
+        saved = msgspec.structs.replace(job, folder=self._resolve_state(job.folder) if job.folder and self.state_dir else "")
+        if role != "client":
+            return saved
+        if job.data.source not in self.data:
+            raise NotAllowed(
+                f"this node has no data set named {job.data.source!r}: its operator adds it with --data {job.data.source}=PATH"
+                " of `drlctl node` or `drlctl join`"
+            )
+        self._check_network(job.network)
+        path = self.data[job.data.source]
+        source = AllowedDataset(path) if path.startswith(DATASET) else path
+        return msgspec.structs.replace(saved, data=msgspec.structs.replace(job.data, source=source))
 
     def _resolve_transfer(self, transfer: TransferSpec) -> TransferSpec:
         if transfer.network is not None:
@@ -56,10 +94,11 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         )
 
     def _check_network(self, spec: NetworkSpec) -> None:
-        if spec.factory not in NETWORKS and spec.factory not in self.networks:
+        name = LIBRARIES.get(spec.factory, spec.factory)
+        if spec.factory not in NETWORKS and name not in self.networks and spec.factory not in self.networks:
             raise NotAllowed(
-                f"this node may not build the network {spec.factory!r}: its operator allows one with `drlctl node --allow-network`"
-                f" (training.networks in the configuration); `drlctl up` allows the one in its scenario's [fit]"
+                f"this node may not build the network {name!r}: its operator allows it with --allow-network {name} of `drlctl node` or"
+                " `drlctl join`; `drlctl up` allows the one in its scenario's [fit]"
             )
 
     def _resolve_data(self, spec: DataSpec) -> DataSpec:
@@ -126,5 +165,7 @@ def access_for(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAc
             paths.update([job.transfer.data.source] if job.transfer.data is not None else [])
             paths.update([job.transfer.checkpoint] if job.transfer.checkpoint else [])
     return TrainingAccess(
-        networks=tuple(sorted(networks - NETWORKS)), data={path: path for path in sorted(paths)}, state_dir=str(state_dir)
+        networks=tuple(sorted(networks - NETWORKS)),
+        data={path: path for path in sorted(paths) if not path.startswith(DATASET)},
+        state_dir=str(state_dir),
     )

@@ -3,14 +3,37 @@
 from __future__ import annotations
 
 import math
+from typing import TypeVar
 
-from drlctl.runtime.messages import Failure, FitQuery, FitReady, FitReport, FitStart, FitStop, JobView, Message, SetTau
-from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import (
+    Enrolment,
+    Failure,
+    FitInvite,
+    FitQuery,
+    FitReady,
+    FitReport,
+    FitStart,
+    FitStop,
+    JobView,
+    Join,
+    Message,
+    PartTaken,
+    SetTau,
+    TensorPart,
+    Weights,
+    WeightsQuery,
+)
+from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult
 from drlctl.runtime.training.central.client import CentralClient
 from drlctl.runtime.training.central.server import CentralServer
+from drlctl.runtime.training.common.invitations import Invitations
+from drlctl.runtime.training.common.parts import Parts, pack_weights
 from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports
 from drlctl.runtime.training.common.relay import Relay
-from drlctl.runtime.training.common.role import RoleBase
+from drlctl.runtime.training.common.role import MAX_REASON_CHARS, RoleBase
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.training.federated.backup_client import BackupClient
 from drlctl.runtime.training.federated.client import FederatedClient
@@ -22,7 +45,9 @@ from drlctl.runtime.training.secure.client import SecureClientRole
 from drlctl.runtime.training.secure.server import SecureServer
 from drlctl.runtime.training.split.client import SplitClient
 from drlctl.runtime.training.split.server import SplitServerRole
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+
+Carrier = TypeVar("Carrier", Received, Send)
 
 
 class Participant:
@@ -37,6 +62,12 @@ class Participant:
         self._start_requests: list[tuple[bytes, int]] = []
         self._prepared: Prepared | None = None
         self._role: RoleBase | None = None
+        self._is_invited = False
+        """Whether the current job comes from the node above."""
+        self._lacks_weights = False
+        """Whether the server waits for the weights of the job's model."""
+        self._parts = Parts("")
+        self._invitations = Invitations(ports)
 
     @property
     def job(self) -> str:
@@ -50,16 +81,37 @@ class Participant:
 
     def on_message(self, event: Received) -> list[Instruction]:
         """A training message from a session or another node."""
+        if not isinstance(event.message, TensorPart | PartTaken):
+            return self._sent(self._on_whole(self._if_busy(self._parts.complete(event))), event.at_s)
+        return [*self._parts.on_part(event, event.message)] if self.job and event.message.job == self.job else []
+
+    def _on_whole(self, event: Received) -> list[Instruction]:
         match event.message:
             case FitStart():
                 return self._on_start(event.peer, event.message)
+            case FitInvite() if event.source == "up":
+                return self._on_invitation(event.message)
+            case FitInvite(request_id=request_id, job=invited):
+                if self._start is not None and self._start.job != invited:
+                    return [self._busy(event.peer, request_id)]
+                return self._invitations.invite(event.peer, event.message)
+            case Enrolment():
+                self._invitations.on_enrolment(event.peer, event.message)
+                return []
+            case Weights(job=job) if job == self.job and self._lacks_weights:
+                self._lacks_weights = False
+                return [self._prepare(event.payload)]
+            case WeightsQuery():
+                return [self._give_weights(event.peer, event.message)]
             case FitQuery(request_id=request_id, job=job):
                 if job != self.job or self._role is None:
                     return [self._refuse(event.peer, request_id, f"no job {job!r} is running on this node")]
                 report = self._role.report(request_id, event.message.since_round)
                 return [self._ports.down_control(event.peer, report)]
-            case FitStop(request_id=request_id, job=job):
-                return self._on_stop(event.peer, request_id, job)
+            case FitStop(job=job, erase=erase) if event.source == "up":
+                return self.abandon(erase=erase) if self._is_invited and job == self.job else []
+            case FitStop():
+                return [*self._invitations.stop(event.message), *self._on_stop(event.peer, event.message)]
             case SetTau(job=job) if job == self.job and not self._decides_rounds:
                 return self._ports.up_control(event.message) if event.source == "down" else []
             case _ if self._role is not None and getattr(event.message, "job", None) == self.job:
@@ -82,28 +134,32 @@ class Participant:
             return []
         if isinstance(result, Prepared):
             return self._on_prepared(result, at_s) if result.number == self._number else []
-        return self._role.on_done(result, at_s) if self._role is not None else []
+        return self._sent(self._role.on_done(result, at_s), at_s) if self._role is not None else []
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Call the role's `tick` if it is due."""
-        return self._role.tick(at_s) if self._role is not None and at_s >= self._role.next_tick_at_s else []
+        return self._sent(self._role.tick(at_s), at_s) if self._role is not None and at_s >= self._role.next_tick_at_s else []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """A payload to the node above was not sent."""
-        return self._role.on_undelivered(transfer_id, at_s) if self._role is not None and transfer_id >= TRANSFER_BASE else []
+        if self._role is None or transfer_id < TRANSFER_BASE:
+            return []
+        return self._sent(self._role.on_undelivered(transfer_id, at_s), at_s)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The node above does not respond."""
         return self._role.on_upstream_lost(at_s) if self._role is not None else []
 
-    def abandon(self) -> list[Instruction]:
-        """Leave the current job after an error, because its state may be wrong."""
+    def abandon(self, *, erase: bool = False) -> list[Instruction]:
+        """Leave the current job, for example after an error, because its state may be wrong. `erase` as in FitStop."""
         if self._start is None:
             return []
         job = self.job
         self._start = self._prepared = self._role = None
         self._start_requests = []
-        return [Forget(job=job)]
+        self._is_invited = self._lacks_weights = False
+        self._parts = Parts("")
+        return [Forget(job=job, erase=erase)]
 
     def view(self, at_s: float) -> JobView | None:
         """Progress of a job that trains on this node, or None."""
@@ -113,35 +169,91 @@ class Participant:
     def _decides_rounds(self) -> bool:
         return self._start is not None and self._start.role in {"root", "observer"}
 
+    # ------------------------------------------------------------ large tensors
+
+    def _sent(self, instructions: list[Instruction], at_s: float) -> list[Instruction]:
+        """The instructions with large tensors in parts."""
+        out: list[Instruction] = [*self._parts.drop_stalled(at_s)]
+        for instruction in instructions:
+            out += self._parts.send(self._if_busy(instruction), at_s) if isinstance(instruction, Send) else [instruction]
+        return out
+
+    def _if_busy(self, carrier: Carrier) -> Carrier:
+        """A Join that passes while weights are on their way must not ask for them again."""
+        if isinstance(carrier.message, Join) and self._parts.is_busy:
+            return replace(carrier, message=replace(carrier.message, is_busy=True))
+        return carrier
+
+    def _give_weights(self, peer: bytes, query: WeightsQuery) -> Instruction:
+        weights = self._role.weights if self._role is not None and query.job == self.job else None
+        if weights is None or self._prepared is None:
+            return self._refuse(peer, query.request_id, f"this node has no weights of job {query.job!r}")
+        frozen = self._prepared.base if self._prepared.base is not None else np.zeros(0, np.float32)
+        return Send(
+            target="down", peer=peer, message=Weights(request_id=query.request_id, job=query.job), payload=pack_weights([weights, frozen])
+        )
+
     # ------------------------------------------------------------ starting and stopping
 
     def _on_start(self, peer: bytes, start: FitStart) -> list[Instruction]:
         if self._start is not None and self._start.job != start.job:
-            return [self._refuse(peer, start.request_id, f"busy with job {self.job!r}; stop it first")]
+            return [self._busy(peer, start.request_id)]
         if self._start is not None and self._prepared is not None:
             return [self._ready(peer, start.request_id, self._prepared)]
         if start.role == "peer" and self._ports.name not in start.clients:
             known = ", ".join(start.clients)
             return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
         self._start_requests.append((peer, start.request_id))
-        if self._start is not None:
-            return []
+        out = self._begin(start, is_invited=False) if self._start is None else []
+        return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))] if self._lacks_weights else out
+
+    def _on_invitation(self, invite: FitInvite) -> list[Instruction]:
+        """A new job of the edge replaces its last one, whose end the device may have missed."""
+        job = invite.job
+        if self._ports.name not in invite.clients:
+            return self._enrol(job.name, error="it is no client of this job")
+        if self._start is not None and self._start.job == job:
+            return self._enrol(job.name, self._prepared)
+        if self._start is not None and not self._is_invited:
+            return self._enrol(job.name, error=f"busy with job {self.job!r}; stop it first")
+        start = FitStart(request_id=invite.request_id, job=job, role="client", client=invite.clients.index(self._ports.name))
+        return [*self.abandon(), *self._begin(start, is_invited=True), *self._enrol(job.name)]
+
+    def _enrol(self, job: str, prepared: Prepared | None = None, error: str = "") -> list[Instruction]:
+        ready = _as_ready(0, prepared) if prepared is not None else None
+        return self._ports.up_control(Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS]))
+
+    def _begin(self, start: FitStart, *, is_invited: bool) -> list[Instruction]:
         self._start = start
         self._number = self._number + 1
-        job = start.job
-        role = start.role
-        name = self._ports.name
-        return [Prepare(job=job, role=role, node=name, client=start.client, slowdown=self._slowdown, number=self._number)]
+        self._parts = Parts(start.job.name)
+        self._is_invited = is_invited
+        self._lacks_weights = start.job.facts is not None and self._decides_rounds
+        return [] if self._lacks_weights else [self._prepare(NO_PAYLOAD)]
+
+    def _prepare(self, weights: Payload) -> Prepare:
+        assert self._start is not None
+        return Prepare(
+            job=self._start.job,
+            role=self._start.role,
+            node=self._ports.name,
+            client=self._start.client,
+            slowdown=self._slowdown,
+            number=self._number,
+            start=weights,
+            is_invited=self._is_invited,
+        )
 
     def _on_prepared(self, prepared: Prepared, at_s: float) -> list[Instruction]:
         requests = self._start_requests
         self._start_requests = []
+        enrolment = self._enrol(prepared.job, None if prepared.error else prepared, prepared.error) if self._is_invited else []
         if prepared.error or self._start is None:
             self._start = None
-            return [self._refuse(peer, request_id, prepared.error) for peer, request_id in requests]
+            return [*enrolment, *(self._refuse(peer, request_id, prepared.error) for peer, request_id in requests)]
         self._prepared = prepared
         self._role = self._make_role(self._start, prepared, at_s)
-        return [*(self._ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
+        return [*enrolment, *(self._ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
 
     def _make_role(self, start: FitStart, prepared: Prepared, at_s: float) -> RoleBase:
         match start.role:
@@ -172,25 +284,36 @@ class Participant:
             case "peer":
                 return GossipPeer(start.job, start.clients, prepared, self._ports)
 
-    def _on_stop(self, peer: bytes, request_id: int, job: str) -> list[Instruction]:
+    def _on_stop(self, peer: bytes, stop: FitStop) -> list[Instruction]:
+        request_id = stop.request_id
+        job = stop.job
         if job != self.job:
             return [self._refuse(peer, request_id, f"no job {job!r} is running on this node")]
         report = self._role.report(request_id, 0) if self._role is not None else None
-        self._start = self._prepared = self._role = None
         requests = self._start_requests
-        self._start_requests = []
         refusals = [self._refuse(other, number, f"job {job!r} was stopped before it was ready") for other, number in requests]
         answer = report or FitReport(request_id=request_id, job=job, phase="joining", round=0)
-        return [Forget(job=job), *refusals, self._ports.down_control(peer, answer)]
+        return [*self.abandon(erase=stop.erase), *refusals, self._ports.down_control(peer, answer)]
 
     def _ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
-        ready = FitReady(
-            request_id=request_id,
-            num_examples=prepared.num_examples,
-            num_parameters=prepared.num_parameters,
-            resumed_round=len(prepared.records),
-        )
-        return self._ports.down_control(peer, ready)
+        return self._ports.down_control(peer, _as_ready(request_id, prepared))
+
+    def _busy(self, peer: bytes, request_id: int) -> Instruction:
+        return self._refuse(peer, request_id, f"busy with job {self.job!r}; stop it first")
 
     def _refuse(self, peer: bytes, request_id: int, message: str) -> Instruction:
         return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message))
+
+
+def _as_ready(request_id: int, prepared: Prepared) -> FitReady:
+    return FitReady(
+        request_id=request_id,
+        num_examples=prepared.num_examples,
+        num_parameters=prepared.num_parameters,
+        resumed_round=len(prepared.records),
+        num_held_back=prepared.num_held_back,
+        classes=prepared.classes,
+        hardware=prepared.hardware,
+        data_digest=prepared.data_digest,
+        keeps_state=prepared.keeps_state,
+    )

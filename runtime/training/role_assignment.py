@@ -12,6 +12,8 @@ from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 NAMES_BYTES = MAX_HEADER_BYTES // 3
 """Limit on the names of all clients of a job, because the server's role and each record list them in one header."""
+TALLY_BYTES = 20
+"""Of a client's result on its held-back data. A record has up to two of them, each with the client's name."""
 
 BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
 ROLES_DOWNWARDS: tuple[Role, ...] = ("root", "observer", *BETWEEN, "client", "peer")
@@ -21,6 +23,7 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     """The address and the role of a node in a job."""
 
     address: str
+    """Empty for a device that its edge invites."""
     role: Role
     clients: tuple[str, ...] = ()
     """Names of the clients whose updates it waits for, or whose tasks it may repeat."""
@@ -42,7 +45,8 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
     leaves = [name for name in upstreams if name not in upstreams.values()]
     if len(roots) != 1 or len(leaves) != job.data.num_clients or roots == leaves:
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
-    if sum(len(name.encode()) + 1 for name in leaves) > NAMES_BYTES:
+    names_bytes = sum(len(name.encode()) + 1 for name in leaves)
+    if (2 * (names_bytes + TALLY_BYTES * len(leaves)) if job.data.is_own else names_bytes) > NAMES_BYTES:
         raise InvalidInput(f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or shorter names")
     hierarchical = job.architecture == "hierarchical"
     observed = job.architecture in {"gossip", "local"}

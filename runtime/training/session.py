@@ -4,13 +4,30 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 
 import msgspec
+import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, PeerLost, RoundFailed
-from drlctl.runtime.messages import Failure, FitJob, FitQuery, FitReady, FitReport, FitStart, FitStop, Message, RoundRecord, SetTau
+from drlctl.runtime.messages import (
+    Enrolment,
+    Failure,
+    FitInvite,
+    FitJob,
+    FitQuery,
+    FitReady,
+    FitReport,
+    FitStart,
+    FitStop,
+    Message,
+    Refused,
+    RoundRecord,
+    SetTau,
+    WeightsQuery,
+)
+from drlctl.runtime.training.exchanges import fetch_weights, invite_devices, send_weights
 from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, AssignedRole
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -21,21 +38,48 @@ POLL_S = 0.2
 CHECK_S = 2.0
 """Interval between checks that every node runs and has its role in the job."""
 ANSWER_S = 5.0
+SILENT_S = 10.0
+"""A client that has not answered for so long counts as absent at the start."""
 
 _ids = itertools.count(1 << 41)
+
+
+class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
+    """What a client with its own data says before the first round. Without `ready` and `error`, it has not answered."""
+
+    name: str
+    edge: str = ""
+    """Name of the edge above it."""
+    ready: FitReady | None = None
+    error: str = ""
 
 
 class FitSession:
     """One job on running nodes. Leaving the `with` block closes the connections; the job continues unless it is stopped."""
 
-    def __init__(self, job: FitJob, places: Mapping[str, AssignedRole], is_gone: Callable[[str], bool] = lambda _: False) -> None:
-        """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts."""
+    def __init__(
+        self,
+        job: FitJob,
+        places: Mapping[str, AssignedRole],
+        is_gone: Callable[[str], bool] = lambda _: False,
+        *,
+        start: Sequence[np.ndarray] = (),
+        keys: str = "",
+        insecure: bool = False,
+    ) -> None:
+        """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
+
+        `start`: the first weights of a job with a model (model.py). `keys` and `insecure` as for a Context.
+        """
+        self._start = start
         self.job = job
         self._places = dict(places)
         self._is_gone = is_gone
         self._stack = ExitStack()
-        context = self._stack.enter_context(Context())
-        self._sessions = {name: self._stack.enter_context(Session(context, place.address)) for name, place in self._places.items()}
+        context = self._stack.enter_context(Context(keys, insecure))
+        self._sessions = {
+            name: self._stack.enter_context(Session(context, place.address)) for name, place in self._places.items() if place.address
+        }
         (self._server,) = (name for name, place in self._places.items() if place.role in {"root", "observer"})
 
     def __enter__(self) -> FitSession:
@@ -46,8 +90,30 @@ class FitSession:
 
     # ------------------------------------------------------------ life of a job
 
+    def enrol(self) -> list[EnrolledClient]:
+        """Let the clients of a job on their own data load them, and return what each says. It waits as long as one is loading.
+
+        Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if an edge does not answer.
+        """
+        requests = {name: self._try_start(name) for name in self._clients if name in self._sessions}
+        found = {name: self._enrolled(name, request_id) for name, request_id in requests.items()}
+        awaited = {name: time.perf_counter() for name in self._clients if name not in found or found[name].ready is not None}
+        while awaited:
+            for edge, answer in self._invite():
+                name = answer.client
+                if name in awaited and answer.is_final:
+                    found[name] = EnrolledClient(name=name, edge=edge, ready=answer.ready, error=answer.error)
+                    del awaited[name]
+                elif name in awaited:
+                    awaited[name] = time.perf_counter()
+            awaited = {name: heard_s for name, heard_s in awaited.items() if time.perf_counter() - heard_s < SILENT_S}
+            self._sessions[self._server].receive(POLL_S if awaited else 0.0)
+        lost = "it is not connected to an edge of this job; check its --upstream"
+        found |= {name: EnrolledClient(name=name, error=lost) for name, one in found.items() if one.ready is not None and not one.edge}
+        return [found.get(name, EnrolledClient(name=name)) for name in self._clients]
+
     def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
-        """Give every node its role, from the top down. All nodes load at the same time.
+        """Give every node its role, from the top down. All nodes load at the same time. Clients with their own data get it from `enrol`.
 
         Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
         """
@@ -58,7 +124,7 @@ class FitSession:
             if given_up():
                 raise PeerLost(f"job {self.job.name!r} was cancelled before all nodes were ready")
 
-        requests = {name: self._send_start(name) for name in self._order()}
+        requests = {name: self._send_start(name) for name in self._order() if not (self.job.data.is_own and name in self._clients)}
         limit_s = PREPARE_S + PREPARE_NODE_S * len(requests) if timeout_s is None else timeout_s
         until_s = time.perf_counter() + limit_s
         ready = {}
@@ -71,6 +137,7 @@ class FitSession:
                     f"{name} was not ready for job {self.job.name!r} within {limit_s:g} s;"
                     f" {len(ready)} of {len(requests)} nodes were: use fewer clients, or a host that is less busy"
                 ) from exc
+        _check_same_data(self.job, ready)
         return ready
 
     def run(self, on_record: Callable[[RoundRecord, FitReport], None] | None = None, timeout_s: float = float("inf")) -> FitReport:
@@ -118,6 +185,10 @@ class FitSession:
                 return answer
             self._ready(self._server, self._send_start(self._server), until_s + ANSWER_S, lambda: self._check(self._server))
 
+    def weights(self) -> list[np.ndarray]:
+        """The server's latest weights float32 [P], and the frozen ones float32 [F]. Raises InvalidInput for a `local` job, PeerLost."""
+        return fetch_weights(self._sessions[self._server], WeightsQuery(request_id=next(_ids), job=self.job.name))
+
     def set_tau(self, tau: int) -> None:
         """Set the local steps per round (tau) of the following rounds. Each record has the value that its round used.
 
@@ -129,20 +200,25 @@ class FitSession:
         self._sessions[self._server].send(SetTau(job=self.job.name, tau=tau))
 
     def revive(self) -> list[str]:
-        """Restore the roles of nodes that have restarted, and return their names. Skips nodes that do not answer."""
+        """Restore the roles of nodes that have restarted, and return their names. Skips nodes that do not answer.
+
+        `report` does that for the server, and edges do it for the devices that they invite.
+        """
         revived = []
         for name in self._present():
             try:
-                if isinstance(self._query(name, self.job.rounds), Failure):
+                if name != self._server and isinstance(self._query(name, self.job.rounds, connect_s=POLL_S), Failure):
                     self._send_start(name)  # no need to wait for FitReady: the node joins when it is ready
                     revived.append(name)
             except PeerLost:
                 continue
+        if len(self._sessions) < len(self._places):
+            self._invite(is_patient=True)
         return revived
 
-    def stop(self) -> None:
-        """Stop the job on every node that answers. Requests go to all nodes before the first answer is awaited."""
-        requests = {name: request_id for name in self._present() if (request_id := self._send_stop(name)) is not None}
+    def stop(self, *, erase: bool = False) -> None:
+        """Stop the job on every node that answers. Requests go to all nodes before the first answer is awaited. `erase` as in FitStop."""
+        requests = {name: request_id for name in self._present() if (request_id := self._send_stop(name, erase)) is not None}
         until_s = time.perf_counter() + ANSWER_S
         for name, request_id in requests.items():
             try:
@@ -153,7 +229,47 @@ class FitSession:
     # ------------------------------------------------------------ details
 
     def _order(self) -> list[str]:
-        return sorted(self._places, key=lambda name: ROLES_DOWNWARDS.index(self._places[name].role))
+        return sorted(self._sessions, key=lambda name: ROLES_DOWNWARDS.index(self._places[name].role))
+
+    @property
+    def _clients(self) -> tuple[str, ...]:
+        return tuple(name for name, place in self._places.items() if place.role in {"client", "peer"})
+
+    def _invite(self, *, is_patient: bool = False) -> list[tuple[str, Enrolment]]:
+        """The answers of invited devices, each with the name of its edge. `is_patient`: skip edges that are away or busy."""
+        edges = [self._server] if self.job.root == "edge" else [name for name, place in self._places.items() if place.role in BETWEEN]
+        answers = []
+        for edge in edges:
+            invite = FitInvite(request_id=next(_ids), job=self.job, clients=self._clients)
+            try:
+                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], invite, ANSWER_S)]
+            except (PeerLost, InvalidInput):
+                if not is_patient:
+                    raise
+        return answers
+
+    def _try_start(self, name: str) -> int | None:
+        try:
+            return self._send_start(name)
+        except PeerLost:
+            return None
+
+    def _enrolled(self, name: str, request_id: int | None) -> EnrolledClient:
+        """A client's answer to its start. While it loads, questions about the job show whether it is still there."""
+        session = self._sessions[name]
+        heard_s = time.perf_counter()
+        with suppress(PeerLost):
+            while request_id is not None and time.perf_counter() - heard_s < SILENT_S:
+                if (received := session.receive(CHECK_S)) is None:
+                    session.send(FitQuery(request_id=next(_ids), job=self.job.name))
+                    continue
+                heard_s = time.perf_counter()
+                answer = received[0]
+                if isinstance(answer, FitReady) and answer.request_id == request_id:
+                    return EnrolledClient(name=name, ready=answer)
+                if isinstance(answer, Failure | Refused) and answer.request_id == request_id:
+                    return EnrolledClient(name=name, error=answer.message)
+        return EnrolledClient(name=name)
 
     def _present(self) -> list[str]:
         """Nodes that have not ended. Each of the others would cost a timeout."""
@@ -167,8 +283,7 @@ class FitSession:
         """Raise PeerLost if no client is reachable. Otherwise the server would wait for deadlines, and an observer forever."""
         if self.job.architecture == "centralised" and (report.joined or report.phase != "joining"):
             return  # the server already has examples to train on
-        clients = [name for name, place in self._places.items() if place.role in {"client", "peer"}]
-        if all(self._is_cut_off(name) for name in clients):
+        if all(self._is_cut_off(name) for name in self._clients):
             gone = ", ".join(filter(self._is_gone, self._order()))
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
 
@@ -184,26 +299,29 @@ class FitSession:
         self._sessions[name].send(start)
         return request_id
 
-    def _send_stop(self, name: str) -> int | None:
+    def _send_stop(self, name: str, erase: bool) -> int | None:
         """The request's id; None if the message cannot be sent."""
         request_id = next(_ids)
         try:
-            self._sessions[name].send(FitStop(request_id=request_id, job=self.job.name), timeout_s=ANSWER_S)
+            self._sessions[name].send(FitStop(request_id=request_id, job=self.job.name, erase=erase), timeout_s=ANSWER_S)
         except PeerLost:
             return None
         return request_id
 
     def _ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
         answer = self._answer_while(name, request_id, until_s, check)
+        if isinstance(answer, WeightsQuery):
+            send_weights(self._sessions[name], answer, self._start)
+            answer = self._answer_while(name, request_id, time.perf_counter() + PREPARE_S, check)
         if isinstance(answer, Failure):
             raise InvalidInput(f"{name}: {answer.message}")
         if not isinstance(answer, FitReady):
             raise MalformedMessage(f"{name}: expected FitReady, got {type(answer).__name__}")
         return answer
 
-    def _query(self, name: str, since_round: int) -> Message:
+    def _query(self, name: str, since_round: int, connect_s: float = ANSWER_S) -> Message:
         request_id = next(_ids)
-        self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=ANSWER_S)
+        self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=connect_s)
         return self._sessions[name].answer(request_id, ANSWER_S)
 
     def _answer_while(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
@@ -216,3 +334,14 @@ class FitSession:
                 check()
                 if rest_s <= CHECK_S:
                     raise
+
+
+def _check_same_data(job: FitJob, ready: Mapping[str, FitReady]) -> None:
+    """Raise InvalidInput if nodes have divided different files, because then their parts and the numbers of their classes differ."""
+    holders = {one.data_digest: name for name, one in ready.items() if one.data_digest}
+    if len(holders) > 1:
+        first, second, *_ = holders.values()
+        raise InvalidInput(
+            f"job {job.name!r} divides one data set among its clients, but {first} and {second} have different files as"
+            f" {job.data.source!r}; `drlctl fit --model NAME --address ...` trains on each client's own data"
+        )

@@ -6,12 +6,19 @@ A trainer has a node's networks and data, and its answer to `Prepare` as `prepar
 
 from __future__ import annotations
 
+import torch
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.limits import usable_cores
+from drlctl.runtime.messages.training_job import AVERAGED
+from drlctl.runtime.training.averaging import make_server_trainer
 from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare
+from drlctl.runtime.training.common.tasks import ONE_CORE, AfterStep, Hardware, Prepare
 from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
-from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
+from drlctl.runtime.training.federated.server_trainer import ServerTrainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.gossip.trainer import ObserverTrainer, PeerTrainer
-from drlctl.runtime.training.secure.trainer import MaskingTrainer, UnmaskingTrainer
+from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 
 Trainer = ClientTrainer | ServerTrainer | ExampleSource | CentralTrainer | SplitDevice | SplitServer | PeerTrainer | ObserverTrainer
@@ -32,9 +39,7 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
         case "peer":
             return PeerTrainer(prepare, after_step)
         case "observer":
-            return ObserverTrainer(job)
-        case "root" if job.secure_aggregation:
-            return UnmaskingTrainer(prepare, after_step)
+            return ObserverTrainer(prepare)
         case "client" if job.secure_aggregation:
             return MaskingTrainer(prepare, after_step)
         case "client" if job.stragglers is not None and job.stragglers.copies:
@@ -42,4 +47,27 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
         case "client":
             return ClientTrainer(prepare, after_step)
         case _:
-            return ServerTrainer(prepare, after_step)
+            return make_server_trainer(prepare, after_step)
+
+
+def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
+    """On what the node trains, and the name of that for users. `train_on` as in TrainingAccess. Raises InvalidConfig for a missing GPU.
+
+    Only the clients of federated and hierarchical jobs without a base network use more than one core.
+    """
+    job = prepare.job
+    may_choose = prepare.role == "client" and job.architecture in AVERAGED and job.transfer is None
+    kind, _, number = (train_on or ("cuda" if torch.cuda.is_available() else "cpu")).partition(":")
+    if not may_choose or not (train_on or job.data.is_own):
+        hardware = ONE_CORE
+    elif kind == "cpu":
+        hardware = Hardware(threads=int(number or usable_cores()))
+    elif kind == "cuda" and int(number or 0) < torch.cuda.device_count():
+        return Hardware(device=f"cuda:{number or 0}"), torch.cuda.get_device_name(int(number or 0))
+    elif kind == "mps" and torch.backends.mps.is_available():
+        return Hardware(device=kind), "Apple GPU"
+    else:
+        raise InvalidConfig(
+            f"torch {torch.__version__} finds no {train_on} on this node; install a build of torch for it, or --train-on cpu"
+        )
+    return hardware, f"{hardware.threads} core{'s' if hardware.threads > 1 else ''}"

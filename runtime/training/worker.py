@@ -8,22 +8,26 @@ from __future__ import annotations
 
 import importlib
 import os
+import shutil
 import sys
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidModel
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidModel
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
+from drlctl.runtime.training.common.parts import MAX_WEIGHTS_BYTES
 from drlctl.runtime.training.common.tasks import STEP, Forget, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
@@ -44,7 +48,6 @@ from drlctl.runtime.training.secure.tasks import (
     Unmask,
 )
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
-from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 LOWEST_PRIORITY = 19
 REPORT_INTERVAL_S = 0.02
@@ -90,6 +93,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._leaving = threading.Event()
         self._cancelled_round = -1
         self._trainer: Any = None
+        self._folder: Path | None = None
         self._slowdown = 1.0
         self._steps = ShortestDurations()
         self._step_began = (0.0, 0.0)
@@ -124,6 +128,9 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             self._trainer = None
             self._cancelled_round = -1
             self._leaving.clear()
+            if task.erase and self._folder is not None and self._folder.is_dir():
+                shutil.rmtree(self._folder)
+            self._folder = None
             return None
         method, _ = ANSWERS[type(task)]
         if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
@@ -138,30 +145,39 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return cast(TrainingResult, done)
 
     def _prepare(self, task: Prepare) -> Prepared:
-        task = msgspec.structs.replace(task, job=self._access.resolve(task.job))  # before any import, for every role
+        job = self._access.resolve(task.job, task.role, is_invited=task.is_invited)  # before any import, for every role
+        task = msgspec.structs.replace(task, job=job)
+        self._folder = task.folder
         if task.role == "relay":
-            return Prepared(job=task.job.name)
-        try:
-            trainers = importlib.import_module("drlctl.runtime.training.trainers")
-        except ModuleNotFoundError as exc:
-            return Prepared(job=task.job.name, error=str(missing_extra(f"this node has no {exc.name}, and training", "train")))
-        importlib.import_module("torch").set_num_threads(1)
+            return Prepared(job=job.name)
+        if job.model and job.facts is None:
+            raise InvalidConfig(f"the job names the model {job.model!r}, but has nothing about it; start it with `drlctl fit`")
         self._slowdown = task.slowdown
         self._cancelled_round = -1
         self._steps = ShortestDurations()
-        if task.job.transfer is not None:
-            _lower_priority()  # the server may train a base first
-        self._step_began = (time.perf_counter(), self._busy_s())
-        self._trainer = trainers.make_trainer(task, self._after_step)
+        if job.transfer is not None or (job.data.is_own and task.role == "client"):
+            _lower_priority()  # the server may train a base first, and a client reads all its files
+        try:
+            self._trainer, hardware = self._make_trainer(task)
+        except ModuleNotFoundError as exc:
+            return Prepared(job=job.name, error=str(missing_extra(f"this node has no {exc.name}, and training", "train")))
         prepared: Prepared = self._trainer.prepared
         num_bytes = np.dtype(np.float32).itemsize * (prepared.num_parameters + (0 if prepared.base is None else prepared.base.size))
-        if num_bytes > MAX_TENSOR_BYTES:
-            raise InvalidModel(
-                f"the weights take {num_bytes} bytes, expected at most {MAX_TENSOR_BYTES} in one message; use a smaller network"
-            )
+        if num_bytes > MAX_WEIGHTS_BYTES:
+            raise InvalidModel(f"the weights take {num_bytes} bytes, expected at most {MAX_WEIGHTS_BYTES}; use a smaller network")
         if self._slowdown > 1 and hasattr(self._trainer, "time_step"):
             self._time_first_steps(self._trainer.time_step)
-        return prepared
+        return msgspec.structs.replace(prepared, hardware=hardware, data_digest=_data_digest(task), keeps_state=task.folder is not None)
+
+    def _make_trainer(self, task: Prepare) -> tuple[Any, str]:
+        """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
+        if task.job.data.is_own and task.role != "client":
+            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task, self._after_step), ""
+        trainers = importlib.import_module("drlctl.runtime.training.trainers")
+        hardware, name = trainers.choose_hardware(task, self._access.train_on)
+        importlib.import_module("torch").set_num_threads(hardware.threads)
+        self._step_began = (time.perf_counter(), self._busy_s())
+        return trainers.make_trainer(msgspec.structs.replace(task, hardware=hardware), self._after_step), name
 
     def _time_first_steps(self, step_s: Callable[[], float | None]) -> None:
         """Measure the duration of a step before the first one, which is slower because of cold caches and would be scaled by `slowdown`.
@@ -212,6 +228,14 @@ def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     _, kind = ANSWERS[type(task)]
     identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
     return kind(**identity, error=error)
+
+
+def _data_digest(task: Prepare) -> str:
+    """Digest of the files that this node divides as all others do; empty if it reads none, or has its own."""
+    data = task.job.data
+    path = Path(data.source)
+    reads = task.role in {"root", "observer", "client", "peer"} and not data.is_own
+    return hash_data(path) if reads and path.exists() else ""
 
 
 def _lower_priority() -> None:

@@ -43,6 +43,12 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     http: str | None = None
     address: str | None = None
     providers: tuple[str, ...] | None = None
+    data: dict[str, str] | None = None
+    networks: tuple[str, ...] | None = None
+    train_on: str | None = None
+    """These three are as in TrainingAccess."""
+    code_dir: str | None = None
+    """The folder in which the operator has allowed code.  A service imports it from there too."""
 
     def changed(self, given: NodeOptions) -> NodeOptions:
         """These options, with those that are given."""

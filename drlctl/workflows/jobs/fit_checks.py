@@ -2,19 +2,49 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+import numpy as np
 
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
 from drlctl.runtime.extras import require
-from drlctl.runtime.messages import DataSpec, FitJob
+from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.compress import find_compressor
 from drlctl.runtime.training.data.job import SENSORS, load_job_data
+from drlctl.runtime.training.role_assignment import NAMES_BYTES
+from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
+
+
+def completed(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
+    """The job with all that follows from its model or from its pictures, and the first weights of its model.
+
+    Raises like `job_of_model`, InvalidDataset, and InvalidConfig for a job that is too large for a message.
+    """
+    require("train")
+    if job.model:
+        from drlctl.runtime.training.model import job_of_model  # imports torch
+
+        job, start = job_of_model(job)
+        if (size := len(msgspec.msgpack.encode(job))) > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
+            raise InvalidConfig(
+                f"the job with its {len(job.data.classes)} classes takes {size} bytes, at most {limit} fit; name fewer with --classes"
+            )
+        return job, start
+    if job.data.source in BUILT_IN or job.data.source.startswith(SENSORS):
+        return job, ()
+    from drlctl.runtime.models.networks.factories import taken_arguments  # imports torch
+
+    import_from_here()
+    data = load_job_data(job.data)
+    _, _, channels, _, size = data.train.images.shape
+    offered = taken_arguments(job.network.factory, {"channels": channels, "size": size, "num_classes": len(data.classes)})
+    return msgspec.structs.replace(job, network=msgspec.structs.replace(job.network, arguments=offered | job.network.arguments)), ()
 
 
 def check_jobs(jobs: Sequence[FitJob]) -> None:
@@ -30,8 +60,8 @@ def check_jobs(jobs: Sequence[FitJob]) -> None:
         base = job.transfer.checkpoint if job.transfer is not None else ""
         if base and not Path(base).exists():
             raise InvalidConfig(f"no pretrained network at {base!r}; give an earlier run's folder or a safetensors file")
-    for data in {msgspec.json.encode(job.data): job.data for job in jobs}.values():
-        _check_data(data)
+    for job in {msgspec.json.encode(job.data): job for job in jobs if not job.data.is_own}.values():
+        _check_data(job)
     if len(jobs) == 1:
         check_stages(jobs[0])
 
@@ -53,8 +83,7 @@ def check_stages(job: FitJob) -> None:
     from drlctl.runtime.training.split.model import split_model
     from drlctl.runtime.training.transfer.transferred import Transferred
 
-    if (here := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, here)  # nodes find factories in the current folder too
+    import_from_here()  # nodes find factories in the current folder too
     try:
         network = make_job_network(job)
         if job.architecture == "split":
@@ -65,8 +94,9 @@ def check_stages(job: FitJob) -> None:
         raise InvalidConfig(f"job {job.name!r} cannot be trained with its network: {exc}") from exc
 
 
-def _check_data(spec: DataSpec) -> None:
-    num_parts = len(load_job_data(spec).partition)
+def _check_data(job: FitJob) -> None:
+    spec = job.data
+    num_parts = len(load_job_data(spec, job.facts).partition)
     if num_parts < spec.num_clients:
         raise InvalidConfig(f"{spec.source} has data of {num_parts} people, too few for {spec.num_clients} clients")
     if num_parts > spec.num_clients:

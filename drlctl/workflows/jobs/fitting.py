@@ -1,12 +1,15 @@
-"""`drlctl fit` as functions: start nodes, run training jobs on them, and keep the results."""
+"""`drlctl fit` as functions: run training jobs on nodes that it starts or that run already, and keep the results."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
+import numpy as np
 
 from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
@@ -23,8 +26,10 @@ from drlctl.runtime.training.access import access_for, allowed_names, check_netw
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.system.state import find_running, read_state, state_path
-from drlctl.workflows.jobs.fit_checks import check_jobs, check_names, check_stages
-from drlctl.workflows.jobs.run_jobs import round_line, run_remaining, warm_up
+from drlctl.workflows.jobs.fit_checks import check_jobs, check_names, check_stages, completed
+from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines, on_machines
+from drlctl.workflows.jobs.own_data import OnClients, run_on_machines
+from drlctl.workflows.jobs.run_jobs import follow, run_remaining, warm_up
 
 NAME_CHARS = 100
 """Length to which a job's name is cut before the process id is appended, so that the result fits a message."""
@@ -49,12 +54,38 @@ def fit(
     """
     if len({job.data.num_clients for job in jobs}) != 1:
         raise InvalidConfig("jobs on the same nodes need the same number of clients")
+    if any(job.data.is_own for job in jobs):
+        raise InvalidConfig("nodes on this host have no data of their own: give the --address of running ones, or another data.partition")
+    if len(jobs) > 1 and any(job.model for job in jobs):
+        raise InvalidConfig("a comparison of jobs trains fit.network: leave out fit.model, or run `drlctl fit` for each job")
+    jobs, (start, *_) = zip(*map(completed, jobs), strict=True)
     check_jobs(jobs)
     folder = create_run(root, scenario, seeds=[jobs[0].seed], name=run_name)
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
+    return _run_jobs(scenario, jobs, start, folder, progress, on_unfinished)
 
 
-def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished) -> FitRun:
+def fit_on_machines(
+    scenario: Scenario,
+    machines: Machines,
+    *,
+    root: Path,
+    run_name: str | None,
+    progress: Progress,
+    on_clients: OnClients,
+    on_unfinished: OnUnfinished,
+) -> FitRun:
+    """Run the scenario's job on the own data of running nodes.  Raises like `on_machines`, `completed` and `run_on_machines`."""
+    job = on_machines(scenario.fit, machines)
+    check_names(job)
+    name = f"{job.model}-{secrets.token_hex(4)}"  # nodes keep the state of jobs by their names
+    job, start = completed(msgspec.structs.replace(job, name=name, folder=name))
+    folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
+    write_json(folder.path / MACHINES_NAME, machines)
+    write_json(folder.path / JOBS_NAME, [job])
+    return _run_on_machines(job, start, folder, progress, on_clients, on_unfinished)
+
+
+def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clients: OnClients = lambda _: None) -> FitRun:
     """Continue an interrupted run, from the last saved round of its current job.
 
     For a finished run it returns the results and starts no node.  Raises InvalidInput for a folder that is no run of `fit`.
@@ -66,13 +97,18 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished) -> FitRu
     if not ledger.remaining:
         note(f"run {path} is finished")
         return ledger.run
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
+    start = _start_again(jobs) if any(job.model for job in jobs) else ()
+    if jobs[0].data.is_own:
+        return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
+    return _run_jobs(scenario, jobs, start, folder, progress, on_unfinished)
 
 
 def how_to_go_on(run: FitRun) -> str:
     """A line of text about what an interrupted run has kept, and the command that continues it."""
     if not run.unplayed:
         return f"every job is finished: `drlctl fit --resume {run.folder}` prints the table again"
+    if (Path(run.folder) / MACHINES_NAME).exists():
+        return f"`drlctl fit --resume {run.folder}` continues from the last round that the server has saved"
     count = len(run.jobs) + len(run.left_out) + len(run.unplayed)
     interrupted = run.unplayed[0]
     ended = f"{len(run.jobs)} of {count} jobs are finished and kept; " if count > 1 else ""
@@ -90,16 +126,15 @@ def fit_on_running(job: FitJob, state: Path | None, progress: Progress) -> FitRu
     path = state_path(state)
     known = find_running(path)
     above = {"device": "edge", "edge": "cloud", "cloud": ""}
-    one = _with_one_client(job)
+    one, start = completed(_with_one_client(job)) if job.model else (_with_one_client(job), ())
     check_stages(one)
-    with FitSession(one, assign_roles(one, above, known.addresses), lambda _: read_state(path) != known) as session:
+    with FitSession(one, assign_roles(one, above, known.addresses), lambda _: read_state(path) != known, start=start) as session:
         progress(f"{job.name}: nodes load torch and data", 0.0)
         try:
-            session.start()
-            report = session.run(lambda record, _: progress(round_line(job, record), record.round / job.rounds))
+            records = follow(session, progress)
         finally:
             session.stop()  # frees the nodes for other jobs
-    return FitRun(folder="", emulated=(), jobs=(summarise_fit(one, report.records, job.name),))
+    return FitRun(folder="", emulated=(), jobs=(summarise_fit(one, records, job.name),))
 
 
 def _with_one_client(job: FitJob) -> FitJob:
@@ -114,8 +149,38 @@ def _with_one_client(job: FitJob) -> FitJob:
 def _read_jobs(folder: RunFolder) -> tuple[FitJob, ...]:
     """Raises NotAllowed for a network of somebody else, because run folders can be copied."""
     jobs = read_json(folder.path / JOBS_NAME, tuple[FitJob, ...], "the jobs of a run of `drlctl fit`")
-    check_networks(jobs, allowed_names(), str(folder.path))
+    check_networks([job for job in jobs if not job.model], allowed_names(), str(folder.path))  # `_start_again` checks the others
     return jobs
+
+
+def _start_again(jobs: Sequence[FitJob]) -> tuple[np.ndarray, ...]:
+    """The first weights of a run's model.  Raises InvalidInput if this host's model of that name is not the one with which it began."""
+    again, start = completed(jobs[0])
+    if msgspec.json.encode([again]) != msgspec.json.encode(jobs):
+        raise InvalidInput(f"the model {again.model!r} has changed since this run began; start a new run")
+    return start
+
+
+def _run_on_machines(
+    job: FitJob, start: Sequence[np.ndarray], folder: RunFolder, progress: Progress, on_clients: OnClients, on_unfinished: OnUnfinished
+) -> FitRun:
+    machines = read_json(folder.path / MACHINES_NAME, Machines, "the nodes of a run of `drlctl fit`")
+    with held(folder):
+        ledger = FitLedger(folder, [job], ())
+        with _telling_if_unfinished(ledger, on_unfinished):
+            ledger.add(job, run_on_machines(job, start, machines, folder.weights, progress, on_clients))
+    return ledger.run
+
+
+@contextmanager
+def _telling_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> Iterator[None]:
+    try:
+        yield
+    except (InvalidInput, InvalidConfig):
+        raise  # --resume would be refused too
+    except BaseException:
+        on_unfinished(ledger.run)
+        raise
 
 
 def _kept_in(folder: RunFolder, job: FitJob) -> FitJob:
@@ -125,23 +190,25 @@ def _kept_in(folder: RunFolder, job: FitJob) -> FitJob:
     return msgspec.structs.replace(job, folder=job.name)
 
 
-def _run_jobs(scenario: Scenario, jobs: Sequence[FitJob], folder: RunFolder, progress: Progress, on_unfinished: OnUnfinished) -> FitRun:
+def _run_jobs(
+    scenario: Scenario,
+    jobs: Sequence[FitJob],
+    start: Sequence[np.ndarray],
+    folder: RunFolder,
+    progress: Progress,
+    on_unfinished: OnUnfinished,
+) -> FitRun:
     kept = [_kept_in(folder, job) for job in jobs]
     access = access_for(kept, folder.nodes.resolve())
     num_devices = jobs[0].data.num_clients
     with held(folder):
         write_json(folder.path / JOBS_NAME, kept)
         ledger = FitLedger(folder, kept, scenario.topology.emulation_notice())
-        try:
+        with _telling_if_unfinished(ledger, on_unfinished):
             progress("starting nodes", 0.0)
             model_dirs = ensure_models(scenario.models)
             with launch_nodes(scenario.topology, *model_dirs, num_devices=num_devices, preload=False, training=access) as nodes:
                 if len(jobs) > 1:
                     warm_up(nodes, num_devices, progress)
-                run_remaining(nodes, ledger, progress)
-        except (InvalidInput, InvalidConfig):
-            raise  # --resume would be refused too
-        except BaseException:
-            on_unfinished(ledger.run)
-            raise
+                run_remaining(nodes, ledger, progress, start, folder.weights if len(jobs) == 1 else None)
     return ledger.run

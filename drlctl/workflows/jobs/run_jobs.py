@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
 from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
@@ -19,15 +24,18 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
     run_job(nodes, job, between(progress, 0.0, 0.0))
 
 
-def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) -> None:
+def run_remaining(
+    nodes: RunningNodes, ledger: FitLedger, progress: Progress, start: Sequence[np.ndarray] = (), result: Path | None = None
+) -> None:
     """Run the remaining jobs of a run.  If there are several, a job that is refused or fails is reported and left out.
 
+    `start` and `result` are for a run of one job, as in `run_job`.
     Raises what `run_job` raises; InvalidInput and RoundFailed only if no job succeeds.
     """
     jobs = ledger.remaining
     for index, job in enumerate(jobs):
         try:
-            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)))
+            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)), start, result)
         except (InvalidInput, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise
@@ -37,19 +45,18 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress) ->
             ledger.add(job, records)
 
 
-def run_job(nodes: RunningNodes, job: FitJob, progress: Progress) -> tuple[RoundRecord, ...]:
+def run_job(
+    nodes: RunningNodes, job: FitJob, progress: Progress, start: Sequence[np.ndarray] = (), result: Path | None = None
+) -> tuple[RoundRecord, ...]:
     """Run one job to its end, from its start or its saved state, and return the records of all rounds.
 
+    `start`: the first weights of its model. `result` as in `follow`.
     Raises InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
     """
-    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended) as session:
+    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
         progress(f"{job.name}: nodes load torch and data", 0.0)
         try:
-            ready = session.start()
-            before = max(one.resumed_round for one in ready.values())
-            if before:
-                note(f"job {job.name!r} continues after round {before}")
-            report = session.run(lambda record, _: progress(round_line(job, record), record.round / job.rounds))
+            records = follow(session, progress, result)
         except (PeerLost, RoundFailed) as exc:
             raise_if_node_ended(nodes, exc)
             session.stop()
@@ -58,6 +65,27 @@ def run_job(nodes: RunningNodes, job: FitJob, progress: Progress) -> tuple[Round
             session.stop()  # frees the other nodes for the next job
             raise
         session.stop()
+    return records
+
+
+def follow(session: FitSession, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
+    """Start a session's job, and return the records of all rounds once it is done.  Raises like `FitSession.start` and `run`.
+
+    `result`: the file for the state dict of the trained network.  A `local` job has none, because each client has its own.
+    """
+    job = session.job
+    ready = session.start()
+    if before := max(one.resumed_round for one in ready.values()):
+        note(f"job {job.name!r} continues after round {before}")
+    server = next(iter(ready))
+    if job.folder and not ready[server].keeps_state:
+        note(f"{server} has no --state-dir, so this job begins anew if it is interrupted")
+    report = session.run(lambda record, _: progress(round_line(job, record), record.round / job.rounds))
+    if result is not None and job.architecture != "local":
+        from drlctl.runtime.training.model import save_result  # imports torch
+
+        weights, frozen = session.weights()
+        save_result(job, weights, frozen, result)
     return report.records
 
 
@@ -74,4 +102,5 @@ def round_line(job: FitJob, record: RoundRecord) -> str:
     accuracy = f", accuracy {record.accuracy:.1%}" if record.accuracy is not None else ""
     missing = f", {len(record.missing)} missing" if record.missing else ""
     air = ", modelled air" if record.air is not None else ""
-    return f"{job.name}: round {record.round} of {job.rounds}, tau {record.tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"
+    tau = "" if job.local.epochs else f", tau {record.tau}"
+    return f"{job.model or job.name}: round {record.round} of {job.rounds}{tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"

@@ -19,6 +19,7 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.identity import with_key
 from drlctl.runtime.messages import TIERS, MembershipQuery, Place
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
 from drlctl.runtime.transport.sockets import from_this_host, host_of, is_local, is_wildcard, port_of, tcp_address
 from drlctl.serving.http_status import PagesConfig
@@ -67,6 +68,7 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
     A device finds its edges in its keyring, so they may change while it runs.  An edge uses the cloud that has joined first.
     """
     membership = machine.membership
+    options = machine.options
     is_device = membership.tier == "device"
     listen = machine.options.listen or (DEVICE_LISTEN if is_device else everywhere(SERVER_PORT))
     if not is_device and not port_of(listen):
@@ -80,6 +82,13 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
         edges_in_keyring=is_device,
         controller=machine.controller,
         store_dir=str(folder / "files"),
+        training=TrainingAccess(
+            networks=options.networks or (),
+            data=options.data or {},
+            state_dir=str(folder / "jobs"),
+            follows_edge=is_device and bool(options.data),
+            train_on=options.train_on or "",
+        ),
     )
     return in_scenario(given, scenario_of(membership.settings), providers=machine.options.providers or (), released=True)
 
@@ -106,6 +115,8 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
     """
     os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
     config = node_config(folder, machine)
+    if machine.options.code_dir:
+        sys.path.append(machine.options.code_dir)
     is_outdated = False
 
     def on_saved(newer: Machine) -> None:

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.fit.summary import NEAR_BEST, FitSummary
-from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.messages import RoundRecord, Tally
+from drlctl.runtime.training.federated.scores import before_and_after
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -57,6 +58,7 @@ def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Repo
         [
             Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
             Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
+            *(Section("Accuracy on held-back data", [held_back_grid(job)]) for job in run.jobs if job.held_back or job.held_back_before),
             Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
         ],
     )
@@ -66,6 +68,23 @@ def fit_grid(jobs: Sequence[FitSummary]) -> Grid:
     """A row for each job."""
     rows = tuple((_label(job), *(cell(job) for cell in COLUMNS.values())) for job in jobs)
     return Grid(name="jobs", header=("job", *COLUMNS), rows=rows)
+
+
+def held_back_grid(job: FitSummary) -> Grid:
+    """A row for each client with its own data, and one for all that have measured both the first and the last weights."""
+
+    def share(tally: Tally | None) -> str:
+        return f"{tally.num_right / tally.num_examples:.1%}" if tally is not None else ""
+
+    before = job.held_back_before
+    after = job.held_back
+    rows = [
+        (name, str(one.num_examples), share(before.get(name)), share(after.get(name))) for name, one in sorted((before | after).items())
+    ]
+    if (both := before_and_after(before, after)) is not None:
+        count = sum(after[name].num_examples for name in before.keys() & after.keys())
+        rows.append(("together", str(count), f"{both[0]:.1%}", f"{both[1]:.1%}"))
+    return Grid(name="held-back", header=("client", "held back", "accuracy before", "accuracy after"), rows=tuple(rows))
 
 
 def missing_jobs(run: FitRun) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
+from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, Tally, TransferSpec
 
 NEAR_BEST = 0.99
 """For a job without a target: the share of its best accuracy that counts as converged."""
@@ -33,7 +33,7 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     aggregator: str
     compressor: str
     tau: str
-    """The rule and its values: `fixed 10`, `adaptive 1-37`."""
+    """The rule and its values: `fixed 10`, `adaptive 1-37`; or `1 epoch`."""
     num_clients: int
     rounds: int
     seconds: float
@@ -77,19 +77,26 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Answers that never arrived, over all rounds."""
     refused: int
     """Refused updates, over all rounds."""
+    model: str = ""
+    """The model that the job has trained, if any."""
+    held_back_before: dict[str, Tally] = {}
+    held_back: dict[str, Tally] = {}
+    """Client -> the result of the first and of the last weights on its held-back data, if it has its own."""
 
 
 def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -> FitSummary:
     """KPIs of at least one record."""
     accuracies = [record.accuracy for record in records if record.accuracy is not None]
     taus = sorted({record.tau for record in records})
+    steps = f"{job.tau.rule} {taus[0]}" + (f"-{taus[-1]}" if len(taus) > 1 else "")
+    epochs = job.local.epochs
     costs = [record.masking for record in records if record.masking is not None]
     return FitSummary(
         name=name or job.name,
         architecture=job.architecture,
         aggregator=job.aggregator,
         compressor=job.compressor,
-        tau=f"{job.tau.rule} {taus[0]}" + (f"-{taus[-1]}" if len(taus) > 1 else ""),
+        tau=f"{epochs} epoch{'s' if epochs > 1 else ''}" if epochs else steps,
         num_clients=job.data.num_clients,
         rounds=records[-1].round,
         seconds=records[-1].at_s,
@@ -117,6 +124,9 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -
         snr_db=job.air.snr_db if job.air is not None else None,
         missing=sum(len(record.missing) for record in records),
         refused=sum(sum(record.refused.values()) for record in records),
+        model=job.model,
+        held_back_before=records[0].held_back_before,
+        held_back=records[-1].held_back,
     )
 
 

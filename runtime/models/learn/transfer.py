@@ -34,7 +34,7 @@ def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> N
     if size is None or not layers:
         raise InvalidModel(f"{type(network).__name__} must return the logits [N, K] of a linear layer to be trained for other classes")
     name, old = layers[-1]
-    network.set_submodule(name, mark_new(_with_outputs(old, num_classes)))
+    network.set_submodule(name, mark_new(with_outputs(old, num_classes)))
 
 
 def resize_heads(network: nn.Module, state: Mapping[str, torch.Tensor], num_classes: int) -> None:
@@ -42,10 +42,11 @@ def resize_heads(network: nn.Module, state: Mapping[str, torch.Tensor], num_clas
     for name, layer in list(network.named_modules()):
         weight = state.get(f"{name}.weight")
         if weight is not None and weight.shape[:1] == (num_classes,) and _num_outputs(layer) not in (0, num_classes):
-            network.set_submodule(name, _with_outputs(layer, num_classes, has_bias=f"{name}.bias" in state))
+            network.set_submodule(name, with_outputs(layer, num_classes, has_bias=f"{name}.bias" in state))
 
 
-def _with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> nn.Module:
+def with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> nn.Module:
+    """An untrained linear layer or convolution like `old`, with another number of outputs."""
     if isinstance(old, nn.Linear):
         return nn.Linear(old.in_features, num_outputs, bias=has_bias)
     assert isinstance(old, nn.Conv2d)

@@ -80,6 +80,11 @@ class Downstream:
         """Whether a node that pinged lately may still send work, although this one will stop."""
         return any(not node.is_released and at_s - node.pinged_at_s < PRESENT_S for node in self._nodes.values())
 
+    @property
+    def below(self) -> list[bytes]:
+        """The nodes of the tier below. Some may have gone."""
+        return [peer for peer, node in self._nodes.items() if not node.beside]
+
     def is_beside(self, peer: bytes) -> bool:
         """Whether the peer is a node of the same tier."""
         return peer in self._nodes and self._nodes[peer].beside

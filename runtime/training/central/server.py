@@ -98,6 +98,11 @@ class CentralServer(RoleBase):
             return math.inf
         return self._progress.join_by_s if len(self._complete()) < len(self._expected) else 0.0
 
+    @property
+    def weights(self) -> np.ndarray:
+        """The weights after the last round."""
+        return self._weights
+
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job, with records of rounds after `since_round`. Clients with a complete upload count as joined."""
         return self._progress.report(request_id, since_round, tau=self._tau, joined=self._complete())

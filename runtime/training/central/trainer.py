@@ -20,7 +20,7 @@ from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, Pac
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import cannot_resume, resumed, save_checkpoint
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.common.network import evaluate_network, make_job_network
+from drlctl.runtime.training.common.network import evaluate_network, make_server_network
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.transport.codecs.payload import pack, unpack
@@ -34,7 +34,7 @@ class ExampleSource:
     """A client's trainer in a centralised job. It has examples and no network."""
 
     def __init__(self, prepare: Prepare) -> None:
-        self._examples = load_job_data(prepare.job.data).part(prepare.client)
+        self._examples = load_job_data(prepare.job.data, prepare.job.facts).part(prepare.client)
         self.prepared = Prepared(job=prepare.job.name, num_examples=len(self._examples.labels))
 
     def pack(self, task: PackExamples) -> PackedExamples:
@@ -54,8 +54,8 @@ class CentralTrainer:
         self._job = prepare.job
         self._folder = prepare.folder
         self._after_step = after_step
-        self.network = make_job_network(self._job)
-        data = load_job_data(self._job.data)
+        self.network = make_server_network(prepare)
+        data = load_job_data(self._job.data, self._job.facts)
         self._test = data.test
         self._received = ReceivedExamples(data.test, len(data.classes), self._folder / "examples" if self._folder is not None else None)
         self._steps: LocalTrainer | None = None

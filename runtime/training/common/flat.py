@@ -55,7 +55,7 @@ def from_vector(network: nn.Module, vector: np.ndarray) -> None:
 
 def joined(tensors: list[torch.Tensor]) -> np.ndarray:
     """The values of the tensors as one vector, a copy."""
-    return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().numpy().ravel() for tensor in tensors)])
+    return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().cpu().numpy().ravel() for tensor in tensors)])
 
 
 def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
@@ -66,6 +66,13 @@ def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
     with torch.no_grad():
         for tensor, part in zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True):
             tensor.copy_(torch.tensor(part).view_as(tensor))
+
+
+def frozen(network: nn.Module) -> list[torch.Tensor]:
+    """The saved floating-point tensors that are not in the vector, each once."""
+    in_vector = set(map(id, _tensors(network)))
+    saved = {id(tensor): tensor for tensor in network.state_dict(keep_vars=True).values()}
+    return [tensor for key, tensor in saved.items() if key not in in_vector and tensor.is_floating_point()]
 
 
 def gradient_vector(network: nn.Module) -> np.ndarray:

@@ -3,7 +3,7 @@
     w <- w - lr u,   u <- m u + clip(grad F_i(w) + mu (w - w_global))
 
 Each client keeps its own velocity, so that one step between aggregations equals momentum SGD on the average gradient. Set momentum to 0
-with a compressor that has its own momentum.
+with a compressor that has its own momentum. AdamW may take the place of SGD; it begins anew in each round.
 Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), algorithm 1; the proximal term: Li et al., "FedProx", MLSys 2020
 (arXiv:1812.06127), eq. 2.
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import NamedTuple
 
 import msgspec
@@ -28,8 +29,7 @@ from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
-from drlctl.runtime.training.common.tasks import GRADIENT, STEP
-from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.common.tasks import GRADIENT, ONE_CORE, STEP, Hardware
 
 # ----------------------------------------------------------------
 # Checkpoints of local training, from which a restarted client continues exactly.
@@ -40,7 +40,21 @@ _VELOCITY = "velocity."
 _BUFFER = "momentum_buffer"
 
 
-def save_training(network: nn.Module, optimiser: torch.optim.SGD, num_steps: int) -> bytes:
+def make_optimiser(network: nn.Module, spec: LocalSpec) -> torch.optim.Optimizer:
+    """The job's optimiser for the trainable parameters."""
+    parameters = flat.trainable(network)
+    if spec.optimiser == "adamw":
+        return torch.optim.AdamW(parameters, lr=spec.learning_rate, weight_decay=spec.weight_decay, fused=True)
+    return torch.optim.SGD(parameters, lr=spec.learning_rate, momentum=spec.momentum, weight_decay=spec.weight_decay)
+
+
+def begin_round(optimiser: torch.optim.Optimizer) -> None:
+    """Forget the moments of AdamW. SGD keeps its velocity."""
+    if isinstance(optimiser, torch.optim.AdamW):
+        optimiser.state.clear()
+
+
+def save_training(network: nn.Module, optimiser: torch.optim.Optimizer, num_steps: int) -> bytes:
     """Checkpoint of all weights and buffers, the velocities, and the number of steps."""
     tensors = {_STEPS: torch.tensor(num_steps)}
     tensors |= {_WEIGHTS + name: tensor.detach().clone().contiguous() for name, tensor in network.state_dict().items()}
@@ -51,7 +65,7 @@ def save_training(network: nn.Module, optimiser: torch.optim.SGD, num_steps: int
     return save(tensors)
 
 
-def load_training(data: bytes, network: nn.Module, optimiser: torch.optim.SGD) -> int:
+def load_training(data: bytes, network: nn.Module, optimiser: torch.optim.Optimizer) -> int:
     """Restore network and optimiser, and return the number of steps. Raises InvalidCheckpoint, with both unchanged."""
     try:
         tensors = load(data)
@@ -66,7 +80,7 @@ def load_training(data: bytes, network: nn.Module, optimiser: torch.optim.SGD) -
     network.load_state_dict(weights)
     optimiser.state.clear()
     for name, velocity in velocities.items():
-        optimiser.state[parameters[name]] = {_BUFFER: velocity}
+        optimiser.state[parameters[name]] = {_BUFFER: velocity.to(parameters[name].device)}
     return num_steps
 
 
@@ -117,21 +131,29 @@ def _continue(kind: str) -> None:
 class LocalTrainer:
     """A client's network, examples and optimiser. For one thread. Leaves torch's global generator unchanged."""
 
-    def __init__(self, network: nn.Module, examples: Examples, spec: LocalSpec, teacher: Teacher | None = None) -> None:
+    def __init__(
+        self, network: nn.Module, examples: Examples, spec: LocalSpec, teacher: Teacher | None = None, hardware: Hardware = ONE_CORE
+    ) -> None:
+        """The network must be on the device of `hardware`. The examples are not copied."""
         if not len(examples.labels):
             raise InvalidConfig("a client needs at least one example to train, got none; leave it out of the partition")
         self._network = network
         self._spec = spec
         self._teacher = teacher
-        self._inputs = torch.tensor(examples.array[:, 0])
-        self._labels = torch.tensor(examples.labels)
-        self._optimiser = torch.optim.SGD(flat.trainable(network), lr=spec.learning_rate, momentum=spec.momentum)
+        self._hardware = hardware
+        self._inputs = examples.array[:, 0]
+        self._labels = examples.labels
+        self._optimiser = make_optimiser(network, spec)
         self._num_steps = 0
 
     @property
     def num_examples(self) -> int:
         """Examples to train on."""
         return len(self._labels)
+
+    def steps_of_round(self, tau: int) -> int:
+        """The number of local steps: `tau`, or those of the job's epochs."""
+        return self._spec.epochs * max(1, self.num_examples // self._spec.batch_size) or tau
 
     def run(self, weights: np.ndarray, num_steps: int, after: Callable[[str], None] = _continue, *, compare: bool = False) -> LocalResult:
         """Take `num_steps` steps from the global weights float32 [n]. With `compare`, also measure `statistics`, at the cost of one
@@ -144,7 +166,8 @@ class LocalTrainer:
             raise InvalidConfig(f"local training needs num_steps >= 1, got {num_steps}")
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
-        anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)]
+        begin_round(self._optimiser)
+        anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)] if self._spec.proximal else []
         losses = []
         statistics = None
         for index in range(num_steps):
@@ -153,8 +176,11 @@ class LocalTrainer:
                 statistics = self._statistics(own, weights, losses[0])
             self._step(anchors)
             after(STEP)
+        self._optimiser.zero_grad()  # frees the memory
+        update = flat.to_vector(self._network)
+        update -= weights
         return LocalResult(
-            update=flat.to_vector(self._network) - weights,
+            update=update,
             loss=float(np.mean(losses)),
             num_examples=len(self._labels),
             num_steps=num_steps,
@@ -183,10 +209,10 @@ class LocalTrainer:
         self._num_steps = load_training(data, self._network, self._optimiser)
 
     def _step(self, anchors: list[torch.Tensor]) -> None:
-        """Apply the gradients in the parameters."""
+        """Apply the gradients in the parameters. There are `anchors` only for a proximal term."""
         parameters = flat.trainable(self._network)
-        for parameter, anchor in zip(parameters, anchors, strict=True):
-            if self._spec.proximal and parameter.grad is not None:
+        for parameter, anchor in zip(parameters, anchors, strict=False):
+            if parameter.grad is not None:
                 parameter.grad.add_(parameter.detach() - anchor, alpha=self._spec.proximal)
         if self._spec.max_gradient_norm:
             nn.utils.clip_grad_norm_(parameters, self._spec.max_gradient_norm)
@@ -197,11 +223,13 @@ class LocalTrainer:
         """Loss of the next step's minibatch. Leaves the gradients in the parameters."""
         spec = self._spec
         step = self._num_steps
-        index = torch.from_numpy(minibatch(len(self._labels), spec.batch_size, spec.seed, step))
-        with step_randomness(spec.seed, step):
+        index = minibatch(len(self._labels), spec.batch_size, spec.seed, step)
+        device, threads = self._hardware
+        inputs, labels = (torch.from_numpy(values[index]).to(device) for values in (self._inputs, self._labels))
+        with step_randomness(spec.seed, step, threads), nullcontext() if device == "cpu" else torch.device(device):
             set_training_mode(self._network)
             self._optimiser.zero_grad()
-            loss = objective(self._network, self._inputs[index], self._labels[index], teacher=self._teacher)
+            loss = objective(self._network, inputs, labels, teacher=self._teacher)
             torch.autograd.backward(loss)
         return loss.item()
 
@@ -225,7 +253,6 @@ class LocalTrainer:
         return found if is_finite else None
 
 
-def train_on_part(network: nn.Module, job: FitJob, part: int, teacher: Teacher | None = None) -> LocalTrainer:
-    """Local training on a part of the job's data, with the seed of the client that owns it."""
-    spec = msgspec.structs.replace(job.local, seed=job.local.seed + part)
-    return LocalTrainer(network, load_job_data(job.data).part(part), spec, teacher)
+def spec_of_client(job: FitJob, client: int) -> LocalSpec:
+    """The job's local training with the seed of one client."""
+    return msgspec.structs.replace(job.local, seed=job.local.seed + client)

@@ -35,14 +35,15 @@ def step_seed(seed: int, step: int) -> int:
 
 
 @contextmanager
-def step_randomness(seed: int, step: int) -> Iterator[None]:
-    """Seed torch's generator from `seed` and `step`, and use one thread. Restores both afterwards.
+def step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
+    """Seed torch's generator from `seed` and `step`, and use so many threads. Restores both afterwards.
 
     The numbers equal those after `torch.manual_seed`, which also seeds absent devices and formats the call stack for each. On small
     networks that takes longer than the step.
     """
     before = torch.get_rng_state()
     with one_thread():
+        torch.set_num_threads(threads)
         torch.default_generator.manual_seed(step_seed(seed, step))
         try:
             yield

@@ -1,33 +1,159 @@
-"""The network of a job: create and evaluate it."""
+"""The network of a job: create and evaluate it.
+
+It is the factory's network, so its state dict is the one that plain PyTorch loads. Hooks, which keep the names of the weights, let it take
+the examples as they are stored, and return logits.
+"""
 
 from __future__ import annotations
 
+import hashlib
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.messages import FitJob
+from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.messages import FitJob, ModelFacts
+from drlctl.runtime.models.learn.export import name_tensors
+from drlctl.runtime.models.learn.transfer import with_outputs
 from drlctl.runtime.models.networks.factories import make_network
+from drlctl.runtime.models.networks.pixels import WHITE, PixelInput
+from drlctl.runtime.pictures import PictureSpec
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.tasks import Prepare
 
 EVALUATION_BATCH = 256
+EVALUATION_VALUES = 1 << 21
+"""Most input values of a batch in an evaluation: 13 photographs, or 256 small pictures."""
+LEAST_PROBABILITY = 1e-30
 
 
 def make_job_network(job: FitJob) -> nn.Module:
-    """The job's network with its initial weights. Raises InvalidModel."""
-    return make_network(job.network.factory, job.network.arguments, job.seed)
+    """The job's network with random weights. Raises InvalidModel, also if it is not that of the job's model."""
+    network = make_network(job.network.factory, job.network.arguments, job.seed)
+    if job.facts is None:
+        return take_examples(network, None)
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(job.seed)
+        fit_heads(network, job.facts.heads, len(job.data.classes), head_only=job.head_only)
+    if job.facts.layout and layout_of(network) != job.facts.layout:
+        raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
+    return return_logits(take_examples(network, job.facts), job.facts)
 
 
-def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, float]:
-    """(accuracy, mean cross entropy) of the last exit."""
+def make_server_network(prepare: Prepare) -> nn.Module:
+    """The job's network with its first weights. Raises InvalidModel, and InvalidTensor for weights of another network."""
+    network = make_job_network(prepare.job)
+    if prepare.job.facts is not None:
+        load_weights(network, *prepare.start_weights())
+    return network
+
+
+def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
+    """Write float32 [P] and the frozen values float32 [F] into the network. Raises InvalidTensor."""
+    if tensors := flat.frozen(network):
+        flat.fill(tensors, frozen)
+    elif frozen.size:
+        raise InvalidTensor(f"the network has no frozen weights, got {frozen.size}")
+    flat.from_vector(network, weights)
+
+
+def fit_heads(network: nn.Module, heads: tuple[str, ...], num_classes: int, *, head_only: bool) -> None:
+    """Give the named layers one output for each class. With `head_only`, freeze all others. Raises InvalidModel."""
+    layers = dict(network.named_modules())
+    if head_only:
+        network.requires_grad_(False)
+    for name in heads:
+        old = layers.get(name)
+        if not isinstance(old, nn.Linear | nn.Conv2d):
+            raise InvalidModel(f"expected a linear layer or a convolution {name!r} in the network; copy its code from the trainer's host")
+        if len(old.weight) != num_classes:
+            network.set_submodule(name, with_outputs(old, num_classes, has_bias=old.bias is not None))
+        network.get_submodule(name).requires_grad_(True)
+
+
+def layout_of(network: nn.Module) -> str:
+    """Digest of the names and shapes of the weights, and of which are trained."""
+    layout = [(name, list(tensor.shape), tensor.requires_grad) for name, tensor in network.state_dict(keep_vars=True).items()]
+    return hashlib.sha256(msgspec.json.encode(layout)).hexdigest()
+
+
+def take_examples(network: nn.Module, facts: ModelFacts | None) -> nn.Module:
+    """The same network, which now takes pictures as uint8 [N, C, H, W]. Without `facts`, it gets them as floats in 0..1."""
+    if facts is None and any(isinstance(module, PixelInput) for module in network.modules()):
+        return network
+    preprocess = _in_unit_range if facts is None else _preprocessing(facts)
+    keyword = facts.input_name if facts is not None else ""
+
+    def convert(_module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        (batch,) = inputs
+        values = preprocess(batch) if batch.dtype == torch.uint8 else batch
+        return ((), {keyword: values}) if keyword else ((values,), {})
+
+    network.register_forward_pre_hook(convert, with_kwargs=True)
+    return network
+
+
+def _in_unit_range(pixels: torch.Tensor) -> torch.Tensor:
+    return pixels.to(torch.float32) * (1 / WHITE)
+
+
+def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
+    """What runtime/inference/own_inputs.py does with the picture of a request."""
+    if facts.pictures is None:
+        return lambda values: values
+    pictures = msgspec.convert(facts.pictures, PictureSpec)
+    gain, offset = map(torch.from_numpy, pictures.affine())
+
+    def preprocess(pixels: torch.Tensor) -> torch.Tensor:
+        values = pixels.flip(1) if pictures.colours == "bgr" else pixels
+        if facts.scales_pixels:
+            values = values * gain.to(pixels.device) + offset.to(pixels.device)
+        return values.permute(0, 2, 3, 1).contiguous() if facts.is_channels_last else values
+
+    return preprocess
+
+
+def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
+    """The same network, which now returns a list with the logits of each exit."""
+
+    def convert(_module: nn.Module, _inputs: object, answer: Any) -> list[torch.Tensor]:
+        tensors = list(name_tensors(answer).values())
+        exits = [tensors[place] for place in facts.outputs]
+        return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits] if facts.has_softmax else exits
+
+    network.register_forward_hook(convert)
+    return network
+
+
+def device_of(network: nn.Module) -> torch.device:
+    """Where the network's weights are."""
+    return next(network.parameters()).device
+
+
+def evaluation_batches(examples: Examples) -> Iterator[slice]:
+    """The rows of each batch."""
+    size = max(1, min(EVALUATION_BATCH, EVALUATION_VALUES // max(1, math.prod(examples.images.shape[1:]))))
+    return (slice(start, start + size) for start in range(0, len(examples.labels), size))
+
+
+def evaluate_network(network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None) -> tuple[float, float]:
+    """(accuracy, mean cross entropy) of the last exit. `after` is called after each batch, and may raise to stop."""
     network.eval()
     right = 0
     loss = 0.0
     with torch.no_grad():
-        for start in range(0, len(examples.labels), EVALUATION_BATCH):
-            labels = torch.from_numpy(examples.labels[start : start + EVALUATION_BATCH])
-            outputs = network(torch.from_numpy(examples.array[start : start + EVALUATION_BATCH, 0]))
-            logits = outputs[-1] if isinstance(outputs, (list, tuple)) else outputs
+        for rows in evaluation_batches(examples):
+            labels = torch.tensor(examples.labels[rows])
+            outputs = network(torch.tensor(examples.array[rows, 0], device=device_of(network)))
+            logits = (outputs[-1] if isinstance(outputs, (list, tuple)) else outputs).cpu()
             right += int((logits.argmax(dim=1) == labels).sum())
             loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+            after()
     return right / len(examples.labels), loss / len(examples.labels)

@@ -65,6 +65,11 @@ class Ports:
         """Send a small message to a node below, or to a session."""
         return self._down.control(peer, message)
 
+    @property
+    def below(self) -> list[bytes]:
+        """The nodes below. Some may have gone."""
+        return self._down.below
+
     def acknowledge(self, event: Received) -> list[Instruction]:
         """Tell the sender of a payload that it has arrived."""
         assert isinstance(event.message, WithPayload)

@@ -8,11 +8,11 @@ a round:  new weights ──add──► evaluated ──► reported ──► 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from drlctl.runtime.messages import FitJob, FitPhase, FitReport, RoundRecord
+from drlctl.runtime.messages import FitJob, FitPhase, FitReport, RoundRecord, Tally
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 MAX_MESSAGE_CHARS = 500
@@ -99,11 +99,13 @@ class ServerProgress:
         if self.is_over and not then_saved:
             self.phase = "done"
 
-    def evaluated(self, accuracy: float | None, test_loss: float | None, error: str = "") -> None:
+    def evaluated(
+        self, accuracy: float | None, test_loss: float | None, error: str = "", held_back: Mapping[str, Tally] | None = None
+    ) -> None:
         """Add the evaluation of the last round, or report the round without it and with an error."""
         assert self._evaluating is not None, "add a round before its evaluation"
         self.message = f"round {self.num_rounds} was not evaluated: {error}" if error else self.message
-        self._publish(msgspec.structs.replace(self._evaluating, accuracy=accuracy, test_loss=test_loss))
+        self._publish(msgspec.structs.replace(self._evaluating, accuracy=accuracy, test_loss=test_loss, held_back=dict(held_back or {})))
 
     def saved(self, error: str = "") -> None:
         """The state after the last round is on disk, or could not be saved because of `error`."""

@@ -16,6 +16,7 @@ from drlctl.runtime.messages import (
     PeerState,
     Revealed,
     Round,
+    Score,
     SealedShares,
     Survivors,
     Upload,
@@ -42,7 +43,7 @@ class Relay(RoleBase):
             case Join(client=client) if event.source == "down":
                 self._peers[client] = event.peer
                 return self._ports.up_control(event.message)
-            case Declined() | Uploaded() | MaskKeys() | KeyShares() | Revealed() if event.source == "down":
+            case Declined() | Score() | Uploaded() | MaskKeys() | KeyShares() | Revealed() if event.source == "down":
                 return self._ports.up_control(event.message)
             case Gossip(target=target) if target in self._peers:
                 return [*self._ports.acknowledge(event), *self._pass_down(target, event.message, event.payload)]

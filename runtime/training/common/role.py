@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 
+import numpy as np
+
 from drlctl.runtime.messages import Declined, FitJob, FitReport, Join
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
@@ -54,12 +56,21 @@ class RoleBase(ABC):
         """Time at which `tick` is due; infinite if never."""
         return math.inf
 
-    def _join(self, num_examples: int, at_s: float, *, base: str = "", again_s: float = REJOIN_S) -> list[Instruction]:
+    @property
+    def weights(self) -> np.ndarray | None:
+        """The job's latest weights float32 [P], in the role that has them."""
+        return None
+
+    def _join(
+        self, num_examples: int, at_s: float, *, base: str = "", again_s: float = REJOIN_S, is_busy: bool = False
+    ) -> list[Instruction]:
         """Send a Join if one is due, and the next one `again_s` later. `base` is the digest of the pretrained network that is here."""
         if at_s < self._join_at_s:
             return []
         self._join_at_s = at_s + again_s
-        return self._ports.up_control(Join(job=self._job.name, client=self._ports.name, num_examples=num_examples, base=base))
+        return self._ports.up_control(
+            Join(job=self._job.name, client=self._ports.name, num_examples=num_examples, base=base, is_busy=is_busy)
+        )
 
     def _decline(self, number: int, reason: str, client: str = "") -> list[Instruction]:
         """Report to the node above that this client, or `client` below it, will send no update in the round."""

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
+from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import FitJob, Role, RoundRecord
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.training.aggregation.update import read_vectors
 from drlctl.runtime.training.tau.control import TauState
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 AfterStep = Callable[[int, str], None]
 """Called after each computation with the round and its kind; those of one kind take about the same time.
@@ -21,6 +25,19 @@ STEP = "step"
 """A local step."""
 GRADIENT = "gradient"
 """A gradient without a step. Adaptive tau needs one in each round."""
+EVALUATION = "evaluation"
+"""A batch without gradients."""
+
+
+class Hardware(NamedTuple):
+    """On what a client trains."""
+
+    device: str = "cpu"
+    """As torch names it."""
+    threads: int = 1
+
+
+ONE_CORE = Hardware()
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,11 +59,25 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     """Duration of a local step relative to this host."""
     number: int = 0
     """Number of the start request at this node."""
+    start: Payload = NO_PAYLOAD
+    """At the server of a job with a model, the tensors of the session's Weights."""
+    is_invited: bool = False
+    """Whether the job comes from the node above, and not from a trainer."""
+    hardware: Hardware = ONE_CORE
 
     @property
     def folder(self) -> Path | None:
         """Folder of the job's state on this node; None if the job saves none."""
         return Path(self.job.folder) / self.node if self.job.folder else None
+
+    def start_weights(self) -> tuple[np.ndarray, np.ndarray]:
+        """The weights float32 [P] and the frozen values float32 [F] of the job's model. Raises InvalidTensor if they do not fit it."""
+        facts = self.job.facts
+        assert facts is not None
+        vectors = read_vectors(self.start)
+        if [vector.size for vector in vectors] != [facts.num_parameters, facts.num_frozen]:
+            raise InvalidTensor(f"expected {facts.num_parameters} and {facts.num_frozen} finite weights of {self.job.model!r}")
+        return vectors[0], vectors[1]
 
 
 class Prepared(TrainingResult, frozen=True, kw_only=True):
@@ -73,6 +104,12 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     """Digest of the base that a client already has."""
     held: dict[str, Held] = msgspec.field(default_factory=dict)
     """Examples that clients have already uploaded, at the server of a centralised job."""
+    num_held_back: int = 0
+    classes: bytes = b""
+    hardware: str = ""
+    data_digest: str = ""
+    keeps_state: bool = False
+    """These five are as in FitReady."""
 
 
 class Save(TrainingTask, frozen=True, kw_only=True):
@@ -93,3 +130,5 @@ class Forget(TrainingTask, frozen=True, kw_only=True):
     """The job has ended on this node: release its networks and data."""
 
     job: str
+    erase: bool = False
+    """Whether to remove its folder too."""

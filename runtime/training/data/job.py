@@ -1,6 +1,7 @@
 """Load the data set of a training job and partition it among clients.
 
 Every node reads its own disk and computes the same partition. Each client uses only its part, also if all nodes run on one host.
+With the partition `own`, a client's disk has only its part.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import DataSpec
+from drlctl.runtime.messages import DataSpec, ModelFacts
 from drlctl.runtime.models.datasets import load_dataset
+from drlctl.runtime.training.data.labelled import read_labelled
 from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, iid
 from drlctl.runtime.training.data.selection import choose_classes, class_numbers, draw_root_part, limit_clients
 from drlctl.runtime.training.data.sensors import CLASSES as ACTIVITIES
@@ -32,10 +34,14 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     own: Examples
     """The server's examples."""
     test: Examples
+    """Of a client's own data, the examples that it holds back."""
     partition: Partition
+    """Empty for a client's own data."""
 
     def part(self, client: int) -> Examples:
         """One client's examples. Raises InvalidConfig for an unknown client."""
+        if not self.partition:
+            return self.train
         if not 0 <= client < len(self.partition):
             raise InvalidConfig(f"client {client} does not exist; the data are divided among clients 0..{len(self.partition) - 1}")
         return _choose(self.train, self.partition[client])
@@ -49,9 +55,15 @@ class _Source(msgspec.Struct, frozen=True, kw_only=True):
     test: Examples
 
 
-def load_job_data(spec: DataSpec) -> JobData:
-    """Load, select and partition. Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition."""
-    source = _with_classes(_load(spec), spec.classes)
+def load_job_data(spec: DataSpec, facts: ModelFacts | None = None) -> JobData:
+    """Load, select and partition. `facts`: of the job's model, whose preprocessing the examples get.
+
+    Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition.
+    """
+    if spec.is_own:
+        train, held_back = read_labelled(spec, facts)
+        return JobData(classes=spec.classes, train=train, own=train.rows(slice(0)), test=held_back, partition=())
+    source = _with_classes(_load(spec), spec.classes) if facts is None else _for_model(spec, facts)
     rng = np.random.default_rng([spec.seed, 1])
     own = draw_root_part(len(source.train.labels), spec.root_fraction, rng)
     train = _choose(source.train, ~own)
@@ -64,12 +76,24 @@ def load_job_data(spec: DataSpec) -> JobData:
 def _load(spec: DataSpec) -> _Source:
     if spec.source.startswith(SENSORS):
         return _sensors(spec)
+    _check_no_subjects(spec)
+    dataset = load_dataset(spec.source)
+    return _Source(classes=dataset.classes, train=dataset.splits["train"], subjects=None, test=dataset.splits["test"])
+
+
+def _for_model(spec: DataSpec, facts: ModelFacts) -> _Source:
+    _check_no_subjects(spec)
+    train, test = read_labelled(spec, facts)
+    if not len(test.labels):
+        raise InvalidConfig(f"{spec.source} has {len(train.labels)} examples, and none is held back; add some, or raise data.held_back")
+    return _Source(classes=spec.classes, train=train, subjects=None, test=test)
+
+
+def _check_no_subjects(spec: DataSpec) -> None:
     if spec.partition == "subject" or spec.subjects:
         raise InvalidConfig(
             f"only phone-sensor archives have subjects; use partition iid or dirichlet for {spec.source!r}, and no subjects"
         )
-    dataset = load_dataset(spec.source)
-    return _Source(classes=dataset.classes, train=dataset.splits["train"], subjects=None, test=dataset.splits["test"])
 
 
 def _sensors(spec: DataSpec) -> _Source:

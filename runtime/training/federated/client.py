@@ -10,7 +10,7 @@ import math
 
 import msgspec
 
-from drlctl.runtime.messages import MASKED, Contribution, FitJob, FitPhase, FitReport, JobView, Round
+from drlctl.runtime.messages import MASKED, Contribution, FitJob, FitPhase, FitReport, JobView, Round, Score
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
@@ -18,6 +18,9 @@ from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.job_view import ClientJobView
 from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, LocalSteps, StepsTaken
 from drlctl.runtime.transport.codecs.payload import Payload
+
+ALIVE_S = 4.0
+"""Interval between the signs of life of a client that trains on its own data."""
 
 
 class FederatedClient(RoleBase):
@@ -49,7 +52,7 @@ class FederatedClient(RoleBase):
         if event.source != "up" or not isinstance(message, Round) or message.client != self._name:
             return []
         out = self._ports.acknowledge(event)
-        self._join_at_s = math.inf
+        self._join_at_s = event.at_s + ALIVE_S if self._job.data.is_own else math.inf
         if self._round is not None and message.round == self._round.round:
             return out  # a repeated message of the current round
         if self._round is None and message.round == self._last_round:
@@ -68,6 +71,7 @@ class FederatedClient(RoleBase):
             compare=message.compare,
             sent_round=self._sent_round,
             num_rounds=message.num_rounds,
+            scoring=message.scoring,
         )
         return [*out, *self._begin(steps)]
 
@@ -81,13 +85,14 @@ class FederatedClient(RoleBase):
         self._base_digest = result.base_digest
         number = self._round.round
         tau = self._round.tau
+        out = self._score(self._round, result)
         self._round = None
         self.job_view.advance(number, tau)
         self._last_round = number
         self._join_at_s = at_s + REJOIN_S
         if result.header is None:
-            return self._decline(number, result.error)
-        return self._contribute(result, at_s)
+            return [*out, *self._decline(number, result.error)]
+        return [*out, *self._contribute(result, at_s)]
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Send a Join, or cancel local steps whose update would be late."""
@@ -97,7 +102,8 @@ class FederatedClient(RoleBase):
             self._last_round = number
             self._join_at_s = at_s + REJOIN_S
             return [CancelLocal(round=number)]
-        return self._join(self._num_examples, at_s, base=self._base_digest)
+        is_busy = self._round is not None
+        return self._join(self._num_examples, at_s, base=self._base_digest, again_s=ALIVE_S if is_busy else REJOIN_S, is_busy=is_busy)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The last update may be lost. Current local steps continue, because their update may still count."""
@@ -131,6 +137,11 @@ class FederatedClient(RoleBase):
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
         """First instructions of a round."""
         return [steps]
+
+    def _score(self, message: Round, done: LocalDone) -> list[Instruction]:
+        if done.tally is None:
+            return []
+        return self._ports.up_control(Score(job=self._job.name, client=self._name, num_rounds=message.num_rounds, tally=done.tally))
 
     @property
     def _round_ends_at_s(self) -> float:

@@ -12,7 +12,7 @@ import math
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Contribution, Declined, FitJob, FitPhase, FitReport, Join, Round, UpdateHeader
+from drlctl.runtime.messages import Contribution, Declined, FitJob, FitPhase, FitReport, Join, Round, Score, UpdateHeader
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import find_defect, read_vectors
 from drlctl.runtime.training.common.ports import Ports
@@ -32,8 +32,8 @@ class EdgeAggregator(RoleBase):
     def __init__(self, job: FitJob, clients: tuple[str, ...], prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)
         self._num_parameters = prepared.num_parameters
-        self._rounds = Rounds(job, clients, prepared.num_parameters, ports)
-        self._needs_base = job.transfer is not None and job.transfer.clients_need_base
+        self._rounds = Rounds(job, clients, prepared.num_parameters, ports, is_edge=True)
+        self._needs_base = job.clients_need_base
         self._outer: Round | None = None
         self._arrived_at_s = 0.0
         self._base: np.ndarray | None = None
@@ -57,7 +57,9 @@ class EdgeAggregator(RoleBase):
                 out = self._rounds.join(event.message, event.peer, event.at_s)
                 if self._outer is None and math.isinf(self._join_at_s):
                     self._join_at_s = event.at_s + (0.0 if self._rounds.complete else REJOIN_S)
-                return out
+                return [*out, *self._go_on(event.at_s)]
+            case Score() if event.source == "down":
+                return self._ports.up_control(event.message)
             case Contribution() if event.source == "down":
                 return self._rounds.on_contribution(event, event.message)
             case Declined() if event.source == "down":
@@ -135,6 +137,7 @@ class EdgeAggregator(RoleBase):
         num_shares = self._job.edge_rounds - self._inner + 1  # one for the update to the cloud
         within_s = (self._arrived_at_s + self._outer.reply_within_s - at_s) / num_shares
         message = msgspec.structs.replace(self._outer, round=number, reply_within_s=max(0.0, within_s), compare=False)
+        message = msgspec.structs.replace(message, scoring="no") if self._inner else message  # these are not the server's weights
         return self._rounds.open(message, self._weights, at_s)
 
     def _go_on(self, at_s: float) -> list[Instruction]:
@@ -142,7 +145,7 @@ class EdgeAggregator(RoleBase):
             return []
         if self._rounds.phase == "failed":
             self._failed += 1
-            if self._failed < self._job.max_failed_rounds:
+            if self._failed < self._job.max_failed_rounds and not self._rounds.only_scores:
                 return self._open(at_s)
             outer = self._outer
             self._outer = None

@@ -23,12 +23,12 @@ class RedundantTrainer(ClientTrainer):
         super().__init__(prepare, after_step)
         client = prepare.client
         spec = self._job.stragglers
-        partition = load_job_data(self._job.data).partition
+        data = load_job_data(self._job.data, self._job.facts)
         assert spec is not None
         num_clients = self._job.data.num_clients
         self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]
-        self._trainers: list[LocalTrainer] = [self._make_local(part) for part in self._held]
-        sizes = np.array([len(part) for part in partition])
+        self._trainers: list[LocalTrainer] = [self._make_local(data.part(part), part) for part in self._held]
+        sizes = np.array([len(part) for part in data.partition])
         self._factors = encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
 
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:

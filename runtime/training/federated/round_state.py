@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Collection
 from typing import Literal
 
 import msgspec
@@ -108,6 +109,12 @@ class RoundState:
         if now_s < self.config.deadline_at_s and self.is_waiting_for(client):
             self._answered.add(client)
             self._close_when_enough()
+
+    def end_without(self, absent: Collection[str], *, needs_quorum: bool = True) -> None:
+        """End the round if it waits only for `absent` clients. Without a quorum it goes on, because they may come back."""
+        is_enough = not needs_quorum or len(self._accepted) >= self.config.quorum
+        if self.phase == "open" and is_enough and self._answered.union(absent).issuperset(self.config.clients):
+            self._end()
 
     def poll(self, now_s: float) -> Phase:
         """The phase at this time. An update exactly at the deadline is late."""

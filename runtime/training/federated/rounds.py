@@ -18,6 +18,7 @@ import numpy as np
 from drlctl.runtime.messages import Contribution, Declined, FitJob, Join, Masking, Round
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update, credible_examples
+from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import AGAIN_S
 from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
@@ -25,10 +26,13 @@ from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniform
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 from drlctl.runtime.training.transfer.base_model import BaseModel
-from drlctl.runtime.transport.codecs.payload import Payload, pack
+from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
 RoundsPhase = Literal["idle", "open", "closed", "failed"]
+
+ABSENT_S = 20.0
+"""In a job on the clients' own data, rounds do not wait for a device that has been silent for so long."""
 
 
 @dataclass(slots=True)
@@ -37,6 +41,8 @@ class Member:
 
     peer: bytes = b""
     num_examples: int = 0
+    alive_at_s: float = 0.0
+    """Arrival of its last Join or contribution."""
     sent_at_s: float = 0.0
     """Time at which the weights of the current round were sent."""
     heard_at_s: float = 0.0
@@ -86,13 +92,15 @@ class _OpenRound:
 class Rounds:
     """Rounds of one job at a server or edge aggregator."""
 
-    def __init__(self, job: FitJob, clients: Sequence[str], num_parameters: int, ports: Ports) -> None:
+    def __init__(self, job: FitJob, clients: Sequence[str], num_parameters: int, ports: Ports, *, is_edge: bool = False) -> None:
         self._job = job
         self._expected = tuple(clients)
         self._num_parameters = num_parameters
         self._ports = ports
         self._members: dict[str, Member] = {}
         self._open: _OpenRound | None = None
+        self._notices_absence = job.data.is_own and (job.architecture != "hierarchical" or is_edge)
+        """Only devices send signs of life."""
         self._attempts = (0, 0)
         """(finished rounds, attempts at the next)."""
         self.base: BaseModel | None = None
@@ -138,9 +146,12 @@ class Rounds:
         is_other = member.peer != peer  # another process, which has not received the weights
         member.peer = peer
         member.num_examples = join.num_examples
-        member.base_digest = join.base
+        member.alive_at_s = at_s
+        member.base_digest = join.base if is_other or not join.is_busy else member.base_digest  # a busy one may just be receiving it
+        self._leave_out_absent(at_s)
         if (
             current is None
+            or (join.is_busy and not is_other)
             or at_s >= current.state.config.deadline_at_s
             or name in current.decoding
             or not current.state.is_waiting_for(name)
@@ -176,7 +187,8 @@ class Rounds:
         stragglers = self._job.stragglers
         # every node has the job's seed, but differential privacy assumes that the sample is secret
         rng = np.random.default_rng([self._job.seed, message.num_rounds, attempt] if self._job.privacy is None else None)
-        drawn = sample_uniformly(self.joined, min(self._num_drawn(len(self._expected)), len(self._members)), rng)
+        num_wanted = len(self._members) if message.scoring == "only" else self._num_drawn(len(self._expected))
+        drawn = sample_uniformly(self.joined, min(num_wanted, len(self._members)), rng)
         config = RoundConfig(
             round=message.round,
             clients=drawn,
@@ -186,12 +198,13 @@ class Rounds:
             deadline_at_s=at_s + min(self._job.round_deadline_s, message.reply_within_s),
             masked=self._job.secure_aggregation,
         )
-        self._on_drawn(message.round, drawn, at_s)
+        self._on_drawn(message, drawn, at_s)
         sampled = len(drawn) / len(self._members)
         self._open = current = _OpenRound(state=RoundState(config), opened_at_s=at_s, message=message, weights=weights, sampled=sampled)
         for name in drawn:
             self._members[name].timer.send(at_s)
-        return [self._hand_out(current, name, at_s) for name in drawn]
+        absent = self._absent(at_s)
+        return [self._hand_out(current, name, at_s) for name in drawn if name not in absent]
 
     def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
         """Acknowledge an update and decode it."""
@@ -207,7 +220,7 @@ class Rounds:
             return out
         current.decoding.add(name)
         member = self._members[name]
-        member.heard_at_s = event.at_s
+        member.heard_at_s = member.alive_at_s = event.at_s
         member.base_digest = self.base_digest  # the client needed the base for its update
         return [*out, Decode(contribution=contribution, payload=event.payload)]
 
@@ -230,13 +243,15 @@ class Rounds:
             self._members[decoded.client].timer.answered(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
             if current.message.compare and decoded.estimate is not None and decoded.gradient is not None:
                 current.estimates[decoded.client] = (decoded.estimate, decoded.gradient)
+        self._leave_out_absent(heard_at_s)
 
     def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
         """A client will not send an update. It may lack the base."""
-        if declined.client in self._members:
+        if declined.client in self._members and not self.only_scores:
             self._members[declined.client].base_digest = ""
         if self._open is not None and declined.round == self._open.state.config.round:
             self._open.state.give_up_on(declined.client, at_s)
+            self._leave_out_absent(at_s)
         return []
 
     def poll(self, at_s: float) -> list[Instruction]:
@@ -244,6 +259,11 @@ class Rounds:
         if self._open is not None and not self._open.decoding:
             self._open.state.poll(at_s)
         return []
+
+    @property
+    def only_scores(self) -> bool:
+        """Whether the last round asked for scores and no updates. It ends as `failed`."""
+        return self._open is not None and self._open.message.scoring == "only"
 
     @property
     def failure(self) -> str:
@@ -299,6 +319,13 @@ class Rounds:
 
     # ------------------------------------------------------------ details
 
+    def _absent(self, at_s: float) -> set[str]:
+        return {name for name, member in self._members.items() if self._notices_absence and at_s - member.alive_at_s > ABSENT_S}
+
+    def _leave_out_absent(self, at_s: float) -> None:
+        if self._notices_absence and self._open is not None and not self._open.decoding:
+            self._open.state.end_without(self._absent(at_s), needs_quorum=not self.only_scores)
+
     def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
         member = self._members[name]
         config = current.state.config
@@ -317,8 +344,8 @@ class Rounds:
 
     def _payload(self, current: _OpenRound, member: Member) -> Payload:
         if self.base is None or member.base_digest == self.base.digest:
-            return pack([current.weights])
-        return pack([current.weights, self.base.vector])
+            return pack_weights([current.weights])
+        return pack_weights([current.weights, self.base.vector])
 
     def _count_attempt(self, num_rounds: int) -> int:
         """Number of this attempt at the next round, from 1. With the number of rounds it determines the sample, independent of clocks."""
@@ -326,7 +353,7 @@ class Rounds:
         self._attempts = num_rounds, (attempts if after == num_rounds else 0) + 1
         return self._attempts[1]
 
-    def _on_drawn(self, number: int, drawn: Sequence[str], at_s: float) -> None:
+    def _on_drawn(self, message: Round, drawn: Sequence[str], at_s: float) -> None:
         """Called before the weights of a round are sent."""
 
     def _masking(self, client: str) -> Masking | None:

@@ -5,6 +5,9 @@ a round:  open ─► closed ─► Aggregate ─► Aggregated ─► next
 
 The next round begins as soon as there are new weights, so clients train while the server evaluates. It waits for the evaluation if that
 affects the round: in jobs with a target accuracy, and if tau is decided with the loss as an input.
+
+If clients have their own data, they evaluate: each Round asks for a Score of its weights, so a record is complete one round later.
+Where the server would wait for the evaluation, and after the last round, a Round asks for nothing else.
 """
 
 from __future__ import annotations
@@ -14,19 +17,22 @@ import math
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, Round, RoundRecord, SetTau
+from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, Round, RoundRecord, Score, Scoring, SetTau, Tally
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.federated.rounds import Collected, Rounds
+from drlctl.runtime.training.federated.scores import pooled
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Evaluate, Evaluated
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, TauState, round_report
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
 UNSAVED_ROUNDS = 2
 """Rounds that a crash can lose: one being evaluated and the current one. Each may have had as many attempts as the job allows."""
+GATHER_S = 10.0
+"""A job on the clients' own data begins with a quorum after this time. Its clients have loaded their data before the server starts."""
 
 
 class FederatedServer(RoleBase):
@@ -53,6 +59,9 @@ class FederatedServer(RoleBase):
         self._collected: Collected | None = None
         self._unsaved: Save | None = None
         """Task to save the round that is being evaluated."""
+        self._scores: dict[str, Tally] = {}
+        """Of the current weights, by client."""
+        self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
 
     # ------------------------------------------------------------ events
 
@@ -65,6 +74,9 @@ class FederatedServer(RoleBase):
                 return self._rounds.on_contribution(event, event.message)
             case Declined() if event.source == "down":
                 return [*self._rounds.on_declined(event.message, event.at_s), *self._go_on(event.at_s)]
+            case Score() if event.source == "down":
+                self._on_score(event.message)
+                return []
             case SetTau(tau=tau):
                 self._progress.request_tau(tau)
                 return []
@@ -98,6 +110,11 @@ class FederatedServer(RoleBase):
             return self._progress.join_by_s
         return self._rounds.deadline_at_s if self._progress.phase == "training" else math.inf
 
+    @property
+    def weights(self) -> np.ndarray:
+        """The weights after the last round."""
+        return self._weights
+
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job, with records of rounds after `since_round`."""
         report = self._progress.report(request_id, since_round, tau=self._tau.tau, joined=self._rounds.joined)
@@ -111,9 +128,15 @@ class FederatedServer(RoleBase):
     def _go_on(self, at_s: float) -> list[Instruction]:
         """Begin, aggregate or repeat a round if that is due."""
         rounds = self._rounds
-        if self._progress.try_to_begin(rounds.joined, rounds.num_expected, rounds.quorum, at_s):
+        num_awaited = rounds.num_expected if at_s < self._gathered_at_s else rounds.quorum
+        if self._progress.try_to_begin(rounds.joined, num_awaited, rounds.quorum, at_s):
             return self._open(at_s)
         if self._progress.phase != "training" or self._collected is not None:
+            return []
+        if self._job.data.is_own and self._unsaved is not None and rounds.phase in {"closed", "failed"}:
+            accuracy, loss = pooled(self._scores.values())
+            return self._on_evaluated(Evaluated(job=self._job.name, accuracy=accuracy, test_loss=loss), at_s)
+        if rounds.only_scores:
             return []
         if rounds.phase == "closed":
             return self._aggregate(at_s) if self._unsaved is None else []
@@ -135,8 +158,22 @@ class FederatedServer(RoleBase):
             num_rounds=self._progress.num_rounds,
             loss=self._last_loss(),
             drift=records[-1].drift if records else None,
+            scoring=self._scoring(),
         )
         return self._rounds.open(message, self._weights, at_s)
+
+    def _scoring(self) -> Scoring:
+        if not self._job.data.is_own:
+            return "no"
+        if self._unsaved is None:
+            return "no" if self._progress.num_rounds else "first"
+        return "only" if self._waits or self._progress.is_over else "first"
+
+    def _on_score(self, score: Score) -> None:
+        """Behind edges that aggregate, the server knows only the number of its devices."""
+        is_client = score.client in self._clients or self._job.architecture == "hierarchical"
+        if is_client and score.num_rounds == self._progress.num_rounds and len(self._scores) < self._job.data.num_clients:
+            self._scores[score.client] = score.tally
 
     def _last_loss(self) -> float | None:
         """The loss of the last evaluated weights. Excludes diverged rounds, whose weights are discarded."""
@@ -167,6 +204,7 @@ class FederatedServer(RoleBase):
         if result.weights is None:
             return self._again(at_s, result.error)
         record = self._record(collected, result, at_s)
+        self._scores = {}
         others_s = collected.transfer_s + record.waiting_s
         self._tau = self._controller.next(self._tau, round_report(record.tau, collected.compute_s, others_s, result.surface))
         if not self._tau.discard:
@@ -177,6 +215,8 @@ class FederatedServer(RoleBase):
         if not evaluated:
             return [*self._next(at_s), save]
         self._unsaved = save
+        if self._job.data.is_own:
+            return self._open(at_s)
         evaluate = Evaluate(job=self._job.name, weights=self._weights)
         return [evaluate] if self._waits else [*self._next(at_s), evaluate]
 
@@ -185,7 +225,7 @@ class FederatedServer(RoleBase):
         self._unsaved = None
         if save is None:
             return []
-        self._progress.evaluated(result.accuracy, result.test_loss, result.error)
+        self._progress.evaluated(result.accuracy, result.test_loss, result.error, self._scores)
         out = self._next(at_s) if self._waits else []
         return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._go_on(at_s)]
 
@@ -218,6 +258,7 @@ class FederatedServer(RoleBase):
             epsilon=result.epsilon,
             drift=result.drift,
             air=result.air,
+            held_back_before={} if self._progress.num_rounds else self._scores,
             surface=msgspec.structs.astuple(surface) if surface is not None and surface.is_finite() else None,
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import AirCost, Contribution, UpdateHeader
+from drlctl.runtime.messages import AirCost, Contribution, Scoring, Tally, UpdateHeader
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface
@@ -29,6 +29,7 @@ class LocalSteps(TrainingTask, frozen=True, kw_only=True):
     """Global aggregations that led to the weights."""
     copy: int = 0
     """In a job with backup copies: 0 is the client's own part of the data, 1 the next one, and so on."""
+    scoring: Scoring = "no"
 
 
 class LocalDone(TrainingResult, frozen=True, kw_only=True):
@@ -43,6 +44,8 @@ class LocalDone(TrainingResult, frozen=True, kw_only=True):
     """Digest of the base used, if there is one."""
     compute_s: float = 0.0
     """Duration of the local steps, without compression and disk access."""
+    tally: Tally | None = None
+    """Of the round's weights on the held-back examples, if the task asked for it and there are some."""
 
 
 class CancelLocal(TrainingTask, frozen=True, kw_only=True):

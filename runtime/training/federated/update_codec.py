@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,15 +13,19 @@ from drlctl.runtime.errors import DrlctlError, InvalidCheckpoint, InvalidInput
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.aggregation.update import Update, find_defect
+from drlctl.runtime.training.common.parts import pack_weights
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.compress import find_compressor
 from drlctl.runtime.training.compress.interface import CompressedUpdate, CompressorState, check_finite, load_state, save_state
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 from drlctl.runtime.training.tau.sketch import Sketch
-from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from drlctl.runtime.transport.codecs.payload import Payload, unpack
 from drlctl.runtime.transport.codecs.raw import TensorHeader
 
 MEMORY_NAME = "compressor.safetensors"
+MAX_CLIENTS = 1 << 32
+"""Seeds of edges start above the seeds of this many clients."""
 
 
 class EncodedUpdate(NamedTuple):
@@ -64,7 +69,7 @@ class UpdateCodec:
             tensors.append(update[self._num_trained :])
         if gradient is not None:
             tensors.append(self._sketch(gradient))
-        return EncodedUpdate(msgspec.msgpack.encode(compressed.header), pack(tensors))
+        return EncodedUpdate(msgspec.msgpack.encode(compressed.header), pack_weights(tensors))
 
     def read(self, task: Decode) -> Decoded:
         """Decode a contribution. The result has an error if it is no update of this job."""
@@ -118,3 +123,8 @@ class UpdateCodec:
             raise InvalidCheckpoint(f"{folder / MEMORY_NAME} is for updates of {memory.num_elements} values, expected {size}; remove it")
         # earlier versions also compressed the running statistics, which come last
         self._memory = msgspec.structs.replace(memory, num_elements=size, residual=memory.residual[:size], momentum=memory.momentum[:size])
+
+
+def codec_seed(prepare: Prepare) -> int:
+    """Seed of a node's random compressor, different for each sender: from the number of a client, or the name of an edge."""
+    return prepare.client + 1 if prepare.client >= 0 else MAX_CLIENTS + zlib.crc32(prepare.node.encode())

@@ -14,13 +14,14 @@ import numpy as np
 from drlctl.runtime.messages import FitJob, FitReport, Gossip, Join, PeerState, Round, RoundRecord
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import has_sound_metrics, read_vector
+from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import AGAIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed
-from drlctl.runtime.transport.codecs.payload import Payload, pack
+from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
 
@@ -95,6 +96,13 @@ class GossipObserver(RoleBase):
         waits = self._progress.phase == "training" and received is not None and received.states and self._assessing is None
         return received.first_at_s + self._job.round_deadline_s if waits and received is not None else math.inf
 
+    @property
+    def weights(self) -> np.ndarray | None:
+        """The mean of the peers' last known weights. A `local` job has none."""
+        if not self._latest or self._job.architecture == "local":
+            return None
+        return weighted_consensus(list(self._latest.values())).astype(np.float32)
+
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job."""
         return self._progress.report(request_id, since_round, tau=self._job.tau.tau, joined=tuple(self._peers))
@@ -126,12 +134,9 @@ class GossipObserver(RoleBase):
         return self._hand_out(name)
 
     def _hand_out(self, name: str) -> Instruction:
-        weights = self._start
-        number = 0
         alone = self._job.architecture == "local"
-        if self._latest and not alone:
-            weights = weighted_consensus(list(self._latest.values())).astype(np.float32)
-            number = self._progress.num_rounds
+        mean = self.weights
+        weights, number = (self._start, 0) if mean is None else (mean, self._progress.num_rounds)
         message = Round(
             request_id=0,
             job=self._job.name,
@@ -140,7 +145,7 @@ class GossipObserver(RoleBase):
             tau=self._job.tau.tau,
             reply_within_s=self._job.round_deadline_s,
         )
-        return self._send(name, message, Payload() if alone else pack([weights]))
+        return self._send(name, message, Payload() if alone else pack_weights([weights]))
 
     def _send(self, name: str, message: Round | Gossip, payload: Payload) -> Instruction:
         """Send a message to a peer, and count its bytes if it has weights."""

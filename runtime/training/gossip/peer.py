@@ -16,12 +16,12 @@ import numpy as np
 from drlctl.runtime.messages import FitJob, FitPhase, FitReport, Gossip, PeerState, Round
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import read_vector
+from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
 from drlctl.runtime.training.gossip.tasks import GossipDone, GossipSteps
-from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_WAITING = 64
 """Messages queued for averaging. Beyond this, a slow peer drops the oldest ones, which loses weight and is counted."""
@@ -136,7 +136,7 @@ class GossipPeer(RoleBase):
         target = ring_peer(self._index, count) if self._job.peers == "ring" else random_peer(self._index, count, self._rng)
         kept, half = send_half(self._state)
         message = Gossip(request_id=0, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight)
-        sent = self._ports.up(message, pack([half.vector]), at_s)
+        sent = self._ports.up(message, pack_weights([half.vector]), at_s)
         if sent is None:
             return []  # not sent, so the weight stays here
         self._state = kept
@@ -170,7 +170,7 @@ class GossipPeer(RoleBase):
             num_examples=self._num_examples,
             metrics=metrics,
         )
-        sent = self._ports.up(message, pack([self._state.vector]), at_s)
+        sent = self._ports.up(message, pack_weights([self._state.vector]), at_s)
         if sent is None:
             return []
         self._reports.add(sent.transfer_id)

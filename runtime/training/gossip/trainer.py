@@ -7,11 +7,10 @@ import functools
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
-from drlctl.runtime.training.common.local import train_on_part
-from drlctl.runtime.training.common.network import evaluate_network, make_job_network
+from drlctl.runtime.training.common.local import LocalTrainer, spec_of_client
+from drlctl.runtime.training.common.network import evaluate_network, make_job_network, make_server_network
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
@@ -26,7 +25,7 @@ class PeerTrainer:
         network = make_job_network(job)
         self._prepare = prepare
         self._after_step = after_step
-        self._local = train_on_part(network, job, prepare.client)
+        self._local = LocalTrainer(network, load_job_data(job.data, job.facts).part(prepare.client), spec_of_client(job, prepare.client))
         own = flat.to_vector(network) if job.architecture == "local" else None
         self.prepared = Prepared(
             job=job.name, num_parameters=flat.num_elements(network), num_examples=self._local.num_examples, weights=own
@@ -52,10 +51,11 @@ class PeerTrainer:
 class ObserverTrainer:
     """The observer's network and the test split."""
 
-    def __init__(self, job: FitJob) -> None:
+    def __init__(self, prepare: Prepare) -> None:
+        job = prepare.job
         self._is_local = job.architecture == "local"
-        self._network = make_job_network(job)
-        self._test = load_job_data(job.data).test
+        self._network = make_server_network(prepare)
+        self._test = load_job_data(job.data, job.facts).test
         self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(self._network), weights=flat.to_vector(self._network))
 
     def assess(self, task: Assess) -> Assessed:

@@ -53,6 +53,9 @@ class SecureClientRole(FederatedClient):
         assert self._round is not None
         self._steps = steps
         self._done = set()
+        if steps.scoring == "only":  # no update follows
+            self._steps = None
+            return [steps]
         if self._round.masking is None:  # never send an unmasked update
             return self._leave(steps.round, "the job uses secure aggregation, but the round has no masking settings", self._arrived_at_s)
         return [AnswerMasking(job=self._job.name, round=steps.round, message=self._round)]

@@ -17,12 +17,13 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import MASKED, KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
+from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.secure.masking.client import SecureClient, SecureConfig, Unmasking
 from drlctl.runtime.training.secure.masking.server import remove_masks
 from drlctl.runtime.training.secure.masking.shamir import Entropy, Share
 from drlctl.runtime.training.secure.tasks import Unmask
-from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 LARGEST = 16
 """Values of an update are clipped to this magnitude. A weight that changes by more in one round has diverged anyway."""
@@ -70,7 +71,7 @@ class Masker:
     def mask(self, update: Vector, number: int, sealed: Mapping[int, bytes]) -> Payload:
         """The update float32 [P] of round `number`, weighted and masked. The payload is int32 [P] with the bits of uint32."""
         masked = self._of(number).mask(update.astype(np.float64) * self._weight, sealed)
-        return pack([masked.view(np.int32)])
+        return pack_weights([masked.view(np.int32)])
 
     def _begin(self, message: Round) -> KeyPair:
         place = message.masking

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from drlctl.runtime.messages import MIN_HIDDEN, Declined, Masking
+from drlctl.runtime.messages import MIN_HIDDEN, Declined, Masking, Round
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import credible_examples
 from drlctl.runtime.training.federated.rounds import Rounds, RoundsPhase
@@ -58,11 +58,14 @@ class SecureRounds(Rounds):
 
     # ------------------------------------------------------------ differences from other rounds
 
-    def _on_drawn(self, number: int, drawn: Sequence[str], at_s: float) -> None:
+    def _on_drawn(self, message: Round, drawn: Sequence[str], at_s: float) -> None:
+        if message.scoring == "only":
+            self.exchange = None
+            return
         examples = credible_examples({name: self._members[name].num_examples for name in drawn})
         threshold = self._quorum(len(drawn))
         self.exchange = MaskExchange(
-            self._job, number, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s
+            self._job, message.round, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s
         )  # fmt: skip
 
     def _masking(self, client: str) -> Masking | None:

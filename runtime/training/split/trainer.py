@@ -13,7 +13,6 @@ from urllib.parse import quote
 
 import msgspec
 import numpy as np
-import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
@@ -21,16 +20,17 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.local import load_training, save_training
+from drlctl.runtime.training.common.local import begin_round, load_training, make_optimiser, save_training, spec_of_client
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
-from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.common.network import make_job_network, take_examples
+from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model
 from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
 from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, answer_to
-from drlctl.runtime.transport.codecs.payload import pack, unpack
+from drlctl.runtime.transport.codecs.payload import unpack
 
 
 class SplitHalf:
@@ -40,7 +40,7 @@ class SplitHalf:
         self._module = module
         self._seed = spec.seed
         self._path = path
-        self._optimiser = torch.optim.SGD(flat.trainable(module), lr=spec.learning_rate, momentum=spec.momentum)
+        self._optimiser = make_optimiser(module, spec)
         self._party = Party(module, self._optimiser)
         self.num_steps = 0
         self._round = -1
@@ -55,6 +55,7 @@ class SplitHalf:
         self._before = save_training(self._module, self._optimiser, self.num_steps)
         self._round = number
         flat.from_vector(self._module, weights)
+        begin_round(self._optimiser)
         set_training_mode(self._module)
 
     def forward(self, inputs: Tensors) -> Tensors:
@@ -82,11 +83,11 @@ class SplitDevice:
         job = prepare.job
         self._job = job
         self._after_step = after_step
-        examples = load_job_data(job.data).part(prepare.client)
+        examples = load_job_data(job.data, job.facts).part(prepare.client)
         self._images = examples.array[:, 0]
         self._labels = examples.labels
-        self._spec = msgspec.structs.replace(job.local, seed=job.local.seed + prepare.client)
-        self._front = split_model(make_job_network(job), job.cut)[0]
+        self._spec = spec_of_client(job, prepare.client)
+        self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.facts)
         self._half = SplitHalf(self._front, self._spec, _path(prepare.folder, prepare.node))
         self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
 
@@ -99,7 +100,7 @@ class SplitDevice:
                 done = self._go_on(task, task.step)
             case "logits":
                 loss, gradients = loss_and_gradient(tensors, self._labels[self._batch()])
-                done = answer_to(task, "logit_gradients", pack(gradients), loss)
+                done = answer_to(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
                 done = self._go_on(task, task.step + 1)
@@ -112,9 +113,9 @@ class SplitDevice:
         """The activations of this step, or after the last one the client's part of the weights."""
         if step == task.tau:
             self._half.save()
-            done = answer_to(task, "part", pack([flat.to_vector(self._front)]))
+            done = answer_to(task, "part", pack_weights([flat.to_vector(self._front)]))
         else:
-            done = answer_to(task, "activations", pack(self._activations()))
+            done = answer_to(task, "activations", pack_weights(self._activations()))
         return msgspec.structs.replace(done, answer_step=step)
 
     def _batch(self) -> np.ndarray:
@@ -167,15 +168,15 @@ class _ServedClient:
                 self._start = _only(tensors)
                 flat.from_vector(self._network, self._start)
                 self._half.begin(task.round, flat.to_vector(self._back))
-                return answer_to(task, "part", pack([flat.to_vector(self._front)]))
+                return answer_to(task, "part", pack_weights([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
-                return answer_to(task, "logits", pack(self._half.forward(tensors)))
+                return answer_to(task, "logits", pack_weights(self._half.forward(tensors)))
             case "activations":
                 labels = _labels(tensors)
                 loss, gradients = loss_and_gradient(self._half.forward(tensors[:-1]), labels)
-                return answer_to(task, "gradients", pack(self._half.backward(gradients)), loss)
+                return answer_to(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
             case "logit_gradients":
-                return answer_to(task, "gradients", pack(self._half.backward(tensors)))
+                return answer_to(task, "gradients", pack_weights(self._half.backward(tensors)))
             case "part":
                 return self._update(task, _only(tensors))
             case _:

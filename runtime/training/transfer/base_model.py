@@ -23,4 +23,4 @@ class BaseModel(NamedTuple):
 
 def digest_of(vector: np.ndarray) -> str:
     """SHA-256 of the values, in hexadecimal."""
-    return hashlib.sha256(vector.tobytes()).hexdigest()
+    return hashlib.sha256(np.ascontiguousarray(vector).data).hexdigest()

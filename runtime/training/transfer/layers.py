@@ -58,19 +58,20 @@ def lowest_layers(network: nn.Module, count: int) -> tuple[str, ...]:
 
 def state_vector(modules: Iterable[nn.Module]) -> np.ndarray:
     """float32 [F]: all parameters and floating-point buffers of these modules, trainable or not."""
-    return flat.joined(_state(modules)).astype(np.float32)
+    return flat.joined(state_tensors(modules)).astype(np.float32)
 
 
 def load_state_vector(modules: Iterable[nn.Module], vector: np.ndarray) -> None:
     """Load the output of `state_vector`, in place. Raises InvalidTensor for another length or dtype, infinities and NaN."""
-    flat.fill(_state(modules), vector)
+    flat.fill(state_tensors(modules), vector)
 
 
 def _with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:
     return [(name, child) for name, child in module.named_children() if next(child.parameters(), None) is not None]
 
 
-def _state(modules: Iterable[nn.Module]) -> list[torch.Tensor]:
+def state_tensors(modules: Iterable[nn.Module]) -> list[torch.Tensor]:
+    """The tensors of `state_vector`."""
     return [tensor for module in modules for tensor in module.state_dict().values() if tensor.is_floating_point()]
 
 

@@ -9,24 +9,19 @@ examples would also be larger than the teacher.
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
-from safetensors.numpy import save
 from torch import nn
 
-from drlctl.runtime.errors import InvalidCheckpoint, InvalidModel, InvalidTensor
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import FitJob, TransferSpec
 from drlctl.runtime.models.learn.train import Teacher
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.checkpoint import read_array
-from drlctl.runtime.training.transfer.base_model import digest_of
-from drlctl.runtime.training.transfer.layers import layer_names, load_state_vector, lowest_layers, reuse_layers, state_vector
-from drlctl.runtime.training.transfer.pretraining import BASE_NAME, make_base
+from drlctl.runtime.training.transfer.layers import layer_names, lowest_layers, reuse_layers, state_tensors, state_vector
+from drlctl.runtime.training.transfer.pretraining import make_base
+from drlctl.runtime.training.transfer.received import ReceivedBase
 
 
-class Transferred:
+class Transferred(ReceivedBase):
     """A network whose lowest layers come from a pretrained base. They are frozen, and `take_over` fills them.
 
     Raises InvalidModel for more layers than the network has, or a base whose layers differ.
@@ -48,13 +43,7 @@ class Transferred:
         """The teacher of local steps, usable once the base has arrived."""
         self._received = [self._base] if distil is not None else frozen
         """The modules that a client gets from the server."""
-        self.digest = ""
-        """Digest of the current base; empty before it arrives."""
-
-    @property
-    def lacks_base(self) -> bool:
-        """Whether local steps must wait for the base."""
-        return self._spec.clients_need_base and not self.digest
+        super().__init__(state_tensors(self._received))
 
     def begin_from(self, base: nn.Module) -> np.ndarray:
         """At the server: copy frozen and tuned layers from the base. Returns the part of the base that clients need, float32 [F]."""
@@ -63,24 +52,9 @@ class Transferred:
 
     def take_over(self, vector: np.ndarray) -> None:
         """At a client: use the received base, float32 [F]. Raises InvalidTensor for another network's."""
-        load_state_vector(self._received, vector)
+        super().take_over(vector)
         if self.teacher is not None:
             self._reuse(self._base, self._spec.frozen)
-        self.digest = digest_of(vector)
-
-    def save(self, folder: Path) -> None:
-        """Save the base, so that a restarted node need not receive it again. Raises OSError."""
-        write_atomically(folder / BASE_NAME, save({"base": state_vector(self._received)}))
-
-    def restore(self, folder: Path) -> None:
-        """Load a saved base, if there is one. Raises InvalidCheckpoint."""
-        path = folder / BASE_NAME
-        if not path.is_file():
-            return
-        try:
-            self.take_over(read_array(path, "base"))
-        except InvalidTensor as exc:
-            raise InvalidCheckpoint(f"cannot read this job's base from {path}: {exc}") from exc
 
     def _reuse(self, base: nn.Module, count: int) -> None:
         names = lowest_layers(self._network, count)

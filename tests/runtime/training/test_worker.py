@@ -15,13 +15,13 @@ from drlctl.runtime.training.common.tasks import Prepare, Prepared
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["root", "client"])
-def test_a_network_that_no_message_can_carry_is_refused_at_the_start(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_network_that_no_transfer_can_carry_is_refused_at_the_start(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node refuses it before the first round."""
-    monkeypatch.setattr(worker, "MAX_TENSOR_BYTES", 1000)
+    monkeypatch.setattr(worker, "MAX_WEIGHTS_BYTES", 1000)
     done = threading.Event()
     with contextlib.closing(worker.TrainingWorker(done.set, lambda: 0.0, TrainingAccess())) as trainer:
         trainer.submit(Prepare(job=FitJob(), role=role, node="n", client=0, slowdown=1.0))
         assert done.wait(60.0)
         (prepared,) = trainer.done
     assert isinstance(prepared, Prepared)
-    assert "expected at most 1000 in one message" in prepared.error
+    assert "expected at most 1000; use a smaller network" in prepared.error

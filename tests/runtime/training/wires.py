@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec
+from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec, Weights
 from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -66,8 +66,16 @@ class _Node:
 class Wires:
     """Cloud, edge and devices. `weights` has the weights that the server saved last."""
 
-    def __init__(self, job: FitJob, fate: Fate = lambda source, target, message: 1) -> None:
+    def __init__(
+        self,
+        job: FitJob,
+        fate: Fate = lambda source, target, message: 1,
+        start: Sequence[np.ndarray] = (),
+        own: Mapping[str, Path] | None = None,
+    ) -> None:
+        """`start`: the first weights of the job's model. `own`: device -> its own data."""
         self.job, self.fate, self.at_s = job, fate, 0.0
+        self._start, self._own = start, own or {}
         state = Path(job.folder)
         self._access = access_for([job], state.parent)
         sent = msgspec.structs.replace(job, folder=state.name)
@@ -81,8 +89,8 @@ class Wires:
         self.weights = np.zeros(0, dtype=np.float32)
         places = assign_roles(job, upstreams, dict.fromkeys(upstreams, ""))
         for name, place in places.items():
-            start = FitStart(request_id=1, job=sent, role=place.role, clients=place.clients, client=place.client)
-            self._nodes[name] = _Node(name=name, above=upstreams[name], start=start)
+            message = FitStart(request_id=1, job=sent, role=place.role, clients=place.clients, client=place.client)
+            self._nodes[name] = _Node(name=name, above=upstreams[name], start=message)
         for name in places:
             self._boot(self._nodes[name])
 
@@ -133,8 +141,11 @@ class Wires:
         tier = TIERS.get(node.name, "device")
         identity = Identity(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
         node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(), None), 1.0)
-        node.worker = TrainingWorker(node.finished.set, lambda: 0.0, self._access)
+        own = {self.job.data.source: str(self._own[node.name])} if node.name in self._own else self._access.data
+        node.worker = TrainingWorker(node.finished.set, lambda: 0.0, msgspec.structs.replace(self._access, data=own))
         self.hand(node.name, SESSION, node.start)
+        if self._start and not node.above:
+            self._receive(node.name, SESSION, list(map(bytes, to_frames(Weights(request_id=1, job=self.job.name), self._start))))
 
     def _deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         message = unseal(frames)[0]
@@ -184,9 +195,11 @@ class Wires:
 
 
 @contextmanager
-def wires(job: FitJob, fate: Fate = lambda source, target, message: 1) -> Iterator[Wires]:
+def wires(
+    job: FitJob, fate: Fate = lambda source, target, message: 1, start: Sequence[np.ndarray] = (), own: Mapping[str, Path] | None = None
+) -> Iterator[Wires]:
     """Nodes that are closed after the block."""
-    nodes = Wires(job, fate)
+    nodes = Wires(job, fate, start, own)
     try:
         yield nodes
     finally:

@@ -17,8 +17,9 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
-from drlctl.runtime.training.federated.trainer import ClientTrainer, ServerTrainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.trainers import make_trainer
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -68,7 +69,7 @@ def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
         decoded = server.decode(Decode(contribution=message, payload=done.payload))
         assert decoded.update is not None
         sent.append(decoded.update)
-    expected = weights[: flat.num_trainable(server.network)] - rate * whole_gradient(job)
+    expected = weights[: server.num_trained] - rate * whole_gradient(job)
     for places in itertools.combinations(range(num_clients), num_clients - tolerated):
         task = Aggregate(job=job.name, weights=weights, updates=tuple(sent[place] for place in places), places=places)
         found = server.aggregate(task).weights

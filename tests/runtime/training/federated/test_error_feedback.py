@@ -14,9 +14,9 @@ from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
+from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, CancelLocal, Decode, Decoded, LocalDone, LocalSteps
-from drlctl.runtime.training.federated.trainer import ServerTrainer, codec_seed
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from tests.runtime.training.wires import make_job
 from tests.runtime.training.world import flat_world, job

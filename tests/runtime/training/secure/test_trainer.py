@@ -25,12 +25,12 @@ from drlctl.runtime.messages import (
     UpdateHeader,
 )
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
 from drlctl.runtime.training.secure.masker import Masker, read_masked
+from drlctl.runtime.training.secure.server_trainer import UnmaskingTrainer
 from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
-from drlctl.runtime.training.secure.trainer import MaskingTrainer, UnmaskingTrainer
+from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from tests.runtime.training.wires import make_job
@@ -127,7 +127,7 @@ def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     root = trainer(job, "root", -1)
     start = root.prepared.weights
     assert start is not None
-    start[flat.num_trainable(root.network) :] += np.float32(far)
+    start[root.num_trained :] += np.float32(far)
     got = masked_round(job, root, secure, dropped=4)  # type: ignore[arg-type]
     plain = msgspec.structs.replace(job, secure_aggregation=False)
     deltas = []

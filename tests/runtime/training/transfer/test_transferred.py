@@ -17,8 +17,8 @@ from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Prepare, Save
+from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, Evaluate, LocalDone, LocalSteps
-from drlctl.runtime.training.federated.trainer import ServerTrainer
 from drlctl.runtime.training.tau.control import TauState
 from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.training.transfer.layers import layer_names, state_vector

@@ -1,0 +1,164 @@
+"""Six speakers as six clients, each a node that was started by hand; and beside that Flower on the same job.
+
+    python -m benchmarks.fit_speakers RECORDINGS [--flower PYTHON]
+
+RECORDINGS has the files DIGIT_SPEAKER_INDEX.wav of the Free Spoken Digit Dataset.  Each speaker holds back the indices 0 to 4, its test
+set.  PYTHON has flwr, torch and scipy.  Both systems start from the same weights, and take one epoch of AdamW per round.
+Time is from the start of the first process to the file with the weights.  Bytes are those of the loopback interface of a network
+namespace.  Memory is the peak of the sum of all processes' PSS.  Plain PyTorch measures the accuracy of both results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from benchmarks.network import become_device
+
+HERE = Path(__file__).parent
+FACTORY = "speech_network:Listener"
+DRLCTL = (sys.executable, "-m", "drlctl")
+NUM_HELD_BACK = 5
+SAMPLE_S = 0.5
+
+Start = Callable[..., subprocess.Popen[bytes]]
+
+
+class Cost(NamedTuple):
+    seconds: float
+    sent_bytes: int
+    memory_bytes: int
+
+
+def arrange(recordings: Path, work: Path) -> list[Path]:
+    """A folder for each speaker: PART/DIGIT/FILE."""
+    for file in recordings.rglob("*.wav"):
+        digit, speaker, index = file.stem.split("_")
+        folder = work / "speakers" / speaker / ("test" if int(index) < NUM_HELD_BACK else "train") / digit
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, folder)
+    return sorted((work / "speakers").iterdir())
+
+
+@contextmanager
+def processes(work: Path) -> Iterator[Start]:
+    """A function that starts a process, which ends with the block."""
+    with ExitStack() as stack, (work / "log").open("ab") as log:
+
+        def start(*command: object) -> subprocess.Popen[bytes]:
+            process = stack.enter_context(subprocess.Popen(list(map(str, command)), cwd=work, stdout=subprocess.PIPE, stderr=log))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def finish(process: subprocess.Popen[bytes]) -> str:
+    text = process.communicate()[0].decode()
+    if process.returncode:
+        sys.exit(f"{process.args!r} has failed; see the log")
+    return text
+
+
+def measure(run: Callable[[Start], None], result: Path, work: Path) -> Cost:
+    """The cost of a run until it has written `result`."""
+    peak_bytes = sent_bytes = 0
+    ended = threading.Event()
+
+    def watch() -> None:
+        nonlocal peak_bytes, sent_bytes
+        while not result.exists() and not ended.wait(SAMPLE_S):
+            with suppress(psutil.NoSuchProcess):  # the next sample counts
+                peak_bytes = max(peak_bytes, sum(one.memory_full_info().pss for one in psutil.Process().children(recursive=True)))
+        sent_bytes = psutil.net_io_counters(pernic=True)["lo"].bytes_sent - before_bytes
+
+    before_bytes = psutil.net_io_counters(pernic=True)["lo"].bytes_sent
+    began_s = time.time()
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        with processes(work) as start:
+            run(start)
+    finally:
+        ended.set()
+        watcher.join()
+    return Cost(result.stat().st_mtime - began_s, sent_bytes, peak_bytes)
+
+
+def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
+    model = f"listener-{seed}"
+    node = (*DRLCTL, "node", "--set", f"model={model}", "--state-dir", "state")
+    addresses = [f"tcp://127.0.0.1:{7000 + number}" for number in range(len(speakers) + 1)]
+    nodes = [start(*node, "--tier", "edge", "--listen", addresses[0])]
+    for folder, address in zip(speakers, addresses[1:], strict=True):
+        own = ("--name", folder.name, "--data", f"{model}={folder}", "--allow-network", FACTORY, "--train-on", "cpu:1")
+        nodes.append(start(*node, "--tier", "device", "--listen", address, "--upstream", addresses[0], *own))
+    for process in nodes:
+        assert process.stdout is not None
+        assert json.loads(process.stdout.readline() or "{}").get("ready"), "a node has not started; see the log"
+    options = ("--model", model, "--rounds", rounds, "--seed", seed, "--name", model)
+    print(finish(start(*DRLCTL, "fit", *options, *(f"--address={address}" for address in addresses))))
+
+
+def with_flower(python: Path, speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
+    program = (python, HERE / "flower_job.py")
+    server = start(*program, "server", len(speakers), rounds, f"first-{seed}.safetensors", f"flower-{seed}.safetensors")
+    for number, folder in enumerate(speakers):
+        start(*program, "client", folder, 1000 * seed + number)
+    finish(server)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("recordings", type=Path)
+    parser.add_argument("--flower", type=Path, metavar="PYTHON")
+    parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    given = parser.parse_args()
+    become_device()
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    work = Path(tempfile.mkdtemp(prefix="drlctl-speakers-"))
+    print(f"data, runs and log: {work}")
+    os.environ |= {"DRLCTL_MODELS": str(work / "models"), "DRLCTL_CACHE": str(work / "cache")}
+    shutil.copy(HERE / "speech_network.py", work)
+    (work / "digits.txt").write_text("\n".join("0123456789"))
+    speakers = arrange(given.recordings, work)
+
+    def plain(*arguments: object) -> str:
+        with processes(work) as start:
+            return finish(start(*arguments))
+
+    rows = []
+    for seed in given.seeds:
+        plain(sys.executable, HERE / "flower_job.py", "first", seed, f"first-{seed}.safetensors")
+        sound = ("--input", "1x8000", "--sampling-rate", 8000, "--classes", "digits.txt")
+        plain(*DRLCTL, "models", "add", FACTORY, "--weights", f"first-{seed}.safetensors", "--name", f"listener-{seed}", *sound)
+        systems = {"drlctl": (partial(with_drlctl, speakers, given.rounds, seed), work / f"runs/listener-{seed}/weights.safetensors")}
+        if given.flower:
+            systems["Flower"] = (partial(with_flower, given.flower, speakers, given.rounds, seed), work / f"flower-{seed}.safetensors")
+        for name, (run, result) in systems.items():
+            cost = measure(run, result, work)
+            accuracy = float(plain(sys.executable, HERE / "flower_job.py", "judge", result, *speakers))
+            rows.append(
+                f"| {name} | {seed} | {accuracy:.1%} | {cost.seconds:.0f} | {cost.sent_bytes / 1e6:.0f} | {cost.memory_bytes / 1e6:.0f} |"
+            )
+            print(rows[-1])
+    print("\n| system | seed | accuracy | seconds | MB sent | MB of memory |\n|---|---|---|---|---|---|", *sorted(rows), sep="\n")
+
+
+if __name__ == "__main__":
+    main()

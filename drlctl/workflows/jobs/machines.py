@@ -1,0 +1,95 @@
+"""The running nodes of a job on the clients' own data: found by their addresses, or in the folder of a site."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
+from drlctl.runtime.messages import FitJob, Tier
+from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context, from_this_host, host_of, tcp_address
+from drlctl.serving.site.members import has_members, read_members
+
+MACHINES_NAME = "machines.json"
+"""The file of a run that has them."""
+NO_CLOUD = " no cloud"
+"""Stands above an edge that is the server. No node has this name."""
+
+
+class Machines(msgspec.Struct, frozen=True, kw_only=True):
+    """Name -> address of the nodes of each tier. A device that its edge invites has an empty address."""
+
+    devices: dict[str, str]
+    edges: dict[str, str]
+    clouds: dict[str, str]
+    keys: str = ""
+    """Folder of the keyring with which to connect; empty: that of this user."""
+    insecure: bool = False
+
+
+def at_addresses(addresses: Sequence[str], *, insecure: bool) -> Machines:
+    """The nodes at these addresses, in any order. Raises PeerLost, NotAllowed, and InvalidInput for nodes of the same name."""
+    tiers: dict[Tier, dict[str, str]] = {"device": {}, "edge": {}, "cloud": {}}
+    names = Counter[str]()
+    with Context(insecure=insecure) as context:
+        for address in dict.fromkeys(addresses):
+            with Session(context, address) as session:
+                status = session.status()
+            tiers[status.tier][status.name] = address
+            names[status.name] += 1
+    if twice := [name for name, count in names.items() if count > 1]:
+        raise InvalidInput(f"{names[twice[0]]} nodes are called {twice[0]!r}; give each its own name with `drlctl node --name`")
+    return Machines(devices=tiers["device"], edges=tiers["edge"], clouds=tiers["cloud"], insecure=insecure)
+
+
+def of_site(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
+    """The site's servers, and the devices of these names, or else all. Its cloud takes part only if several edges or the job need it.
+
+    Raises InvalidInput, and InvalidConfig if there is no site.
+    """
+    if not has_members(site):
+        raise InvalidConfig(
+            f"{site} has no site: run this where `drlctl init` runs, or give the --address of each node. With --clients N --data FOLDER,"
+            " nodes on this host divide one folder"
+        )
+    members = read_members(site)
+    here = host_of(from_this_host(members.listen))
+
+    def servers(tier: Tier) -> dict[str, str]:
+        started = ((one, one.place) for one in members.machines if one.tier == tier and one.place is not None)
+        return {one.name: tcp_address((place.hosts or (here,))[0], place.port, one.key) for one, place in started}
+
+    devices = [one.name for one in members.machines if one.tier == "device"]
+    if unknown := [name for name in clients if name not in devices]:
+        raise InvalidInput(unknown_name("device", unknown[0], devices))
+    edges = servers("edge")
+    clouds = dict(list(servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges use the one that has joined first
+    return Machines(devices=dict.fromkeys(clients or devices, ""), edges=edges, clouds=clouds, keys=str(site.absolute() / "keys"))
+
+
+def on_machines(job: FitJob, machines: Machines) -> FitJob:
+    """The job with these clients and this server. Raises InvalidInput if a tier is missing, InvalidConfig if the job needs other nodes."""
+    if not machines.devices or not machines.edges:
+        raise InvalidInput(f"a job needs devices with data and the edge above them, got {len(machines.devices)} and {len(machines.edges)}")
+    needs_cloud = len(machines.edges) > 1 or job.architecture == "hierarchical"
+    if len(machines.clouds) > 1 or (needs_cloud and not machines.clouds):
+        raise InvalidInput(f"a {job.architecture} job with {len(machines.edges)} edges needs one cloud, got {len(machines.clouds)}")
+    try:
+        return replace(job, data=replace(job.data, num_clients=len(machines.devices)), root="cloud" if machines.clouds else "edge")
+    except ValueError as exc:
+        raise InvalidConfig(str(exc)) from exc
+
+
+def roles_of(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
+    """The role of each node. `edge_of`: device -> its edge; the others count for the first. An edge without devices relays."""
+    cloud = next(iter(machines.clouds), NO_CLOUD)
+    below = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
+    upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in below.values()}, **below}
+    places = assign_roles(job, upstreams, machines.clouds | machines.edges | machines.devices)
+    return places | {name: AssignedRole(address=address, role="relay") for name, address in machines.edges.items() if name not in places}

@@ -1,0 +1,98 @@
+"""Run a job on the clients' own data, on nodes that run already."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from drlctl.console.output import note
+from drlctl.experiments.output.report import Grid
+from drlctl.runtime.errors import InvalidInput, PeerLost
+from drlctl.runtime.messages import FitJob, FitReady, RoundRecord
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.training.federated.sampling import num_drawn
+from drlctl.runtime.training.session import EnrolledClient, FitSession
+from drlctl.workflows.jobs.machines import Machines, roles_of
+from drlctl.workflows.jobs.run_jobs import follow
+
+OnClients = Callable[[Grid], None]
+"""Called with the table of the clients, before the first round."""
+
+
+def run_on_machines(
+    job: FitJob, start: Sequence[np.ndarray], machines: Machines, result: Path, progress: Progress, on_clients: OnClients
+) -> tuple[RoundRecord, ...]:
+    """Run the job to its end, from its start or its saved state, write the state dict to `result`, and return the records of all rounds.
+
+    The nodes are free for other jobs afterwards. They keep the job's state unless it is done.
+    Raises InvalidInput if a node refuses the job, PeerLost if a server or too many clients are away, NotAllowed and RoundFailed.
+    """
+
+    def connect(edge_of: Mapping[str, str]) -> FitSession:
+        return FitSession(job, roles_of(job, machines, edge_of), start=start, keys=machines.keys, insecure=machines.insecure)
+
+    is_done = False
+    with connect({}) as everybody:
+        try:
+            progress("clients load torch and their data", 0.0)
+            clients = everybody.enrol()
+            on_clients(clients_grid(job, clients))
+            check_clients(job, clients)
+            note(*doubts(job, clients))
+            with connect({client.name: client.edge for client in clients}) as session:
+                records = follow(session, progress, result)
+            is_done = True
+        finally:
+            everybody.stop(erase=is_done)
+    return records
+
+
+def clients_grid(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
+    """What each client has, or why it takes no part."""
+
+    def row(client: EnrolledClient) -> tuple[str, ...]:
+        if (ready := client.ready) is None:
+            return client.name, "", "", "", "", "refuses" if client.error else "absent, and may join later"
+        classes = f"{_has_class(job, ready).sum()} of {len(job.data.classes)}"
+        return client.name, str(ready.num_examples), str(ready.num_held_back), classes, ready.hardware, "ready"
+
+    return Grid(header=("client", "to train on", "held back", "classes", "trains on", "state"), rows=tuple(map(row, clients)))
+
+
+def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
+    """Raise InvalidInput with the reason of each client that refuses, and PeerLost if too few are there for a round."""
+    names_by_reason: dict[str, list[str]] = {}
+    for client in clients:
+        if client.error:
+            names_by_reason.setdefault(client.error, []).append(client.name)
+    if names_by_reason:
+        reasons = "\n".join(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
+        raise InvalidInput(f"{reasons}\nMend that, or train without these clients: on a site, name the others with --client")
+    absent = [client.name for client in clients if client.ready is None]
+    quorum = math.ceil(job.quorum_fraction * num_drawn(job.sample_fraction, len(clients)))
+    if len(clients) - len(absent) < quorum:
+        raise PeerLost(f"a round needs {quorum} of {len(clients)} clients, but {', '.join(absent)} did not answer; are they running?")
+
+
+def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
+    """Lines about data that the job takes, but that its user may not expect."""
+    ready = [client.ready for client in clients if client.ready is not None]
+    is_held = np.any([_has_class(job, one) for one in ready], axis=0)
+    lacking = [name for name, held in zip(job.data.classes, is_held, strict=True) if not held]
+    lines = []
+    if lacking:
+        lines.append(
+            f"no client trains on {len(lacking)} of the {len(is_held)} classes, such as {lacking[0]!r}, so the network learns not to answer"
+            " with them; --classes names the job's classes"
+        )
+    if not any(one.num_held_back for one in ready):
+        lines.append("no client holds an example back, so the accuracy stays unknown")
+    return lines
+
+
+def _has_class(job: FitJob, ready: FitReady) -> np.ndarray:
+    """bool [C]"""
+    return np.unpackbits(np.frombuffer(ready.classes or b"\0", np.uint8), count=len(job.data.classes)).astype(bool)

@@ -1,0 +1,47 @@
+"""Messages that carry a job's first and last weights, and those that carry large tensors in parts.
+
+session ──FitStart──► server ──WeightsQuery──► session ──Weights──► server      the weights of a model, at the start
+session ──WeightsQuery──► server ──Weights──► session                           the result
+
+sender ──TensorPart──► receiver ──PartTaken──► sender ... then the message itself, without tensors
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count, TensorSpec
+
+
+class WeightsQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks for the job's Weights."""
+
+    request_id: int
+    job: str
+
+
+class Weights(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to WeightsQuery. The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be empty."""
+
+    request_id: int
+    job: str
+
+
+class TensorPart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Some bytes of the tensors of a later message. They follow as uint8 [n]."""
+
+    job: str
+    transfer: int
+    """The `request_id` of that message."""
+    number: Count
+    tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=128)] = ()
+    """All tensors of the message. Only part 0 has them."""
+
+
+class PartTaken(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to TensorPart."""
+
+    job: str
+    transfer: int

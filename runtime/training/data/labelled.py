@@ -1,0 +1,194 @@
+"""Labelled examples for the job of a model, preprocessed as for a request, and numbered by the job's classes.
+
+    FOLDER/CLASS/NAME.jpg or .wav    with `train`, and `val`, `validation` or `test` above the classes, those are the parts
+    FILE.npz                         arrays as in runtime/models/datasets/arrays.py
+    dataset:package.module:factory   a torch Dataset of (input, label), if the node's operator has named it
+    `digits`, IDX and CIFAR files
+
+Without given parts, a hash of an example's name or values decides whether it is held back. So it stays held back in later jobs.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+from PIL import Image
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.factory import import_factory
+from drlctl.runtime.messages import DataSpec, ModelFacts
+from drlctl.runtime.models.datasets import check_exists, cifar, idx, load_dataset
+from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
+from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
+from drlctl.runtime.pictures import Frame, Mode, PictureSpec, channels_first, convert_picture, find_pictures, read_pictures
+from drlctl.runtime.training.data.allowed import AllowedDataset
+
+HELD_BACK_FOLDERS = ("val", "validation", "test")
+
+
+class Labelled(NamedTuple):
+    """The examples to train on, and those that are held back, which may be none."""
+
+    train: Examples
+    held_back: Examples
+
+
+def read_labelled(spec: DataSpec, facts: ModelFacts | None) -> Labelled:
+    """All examples of `spec.source`. Without `facts`, they are colour pictures of one size, as they are.
+
+    Raises InvalidDataset for data that cannot be read, do not fit the model's input, or have a class that the job lacks.
+    """
+    if isinstance(spec.source, AllowedDataset):
+        found = _of_dataset(spec.source.factory, spec, facts)
+    elif spec.source in BUILT_IN or cifar.matches(Path(spec.source)) or idx.matches(Path(spec.source)):
+        found = _of_known_format(spec)
+    elif is_array_file(spec.source):
+        found = _of_arrays(Path(spec.source), spec)
+    else:
+        found = _of_folder(Path(spec.source), spec, facts)
+    if not len(found.train.labels):
+        raise InvalidDataset(f"{spec.source} has no examples to train on, beside {len(found.held_back.labels)} that are held back")
+    if facts is not None:
+        _check_input(found.train, facts, spec.source)
+    return found
+
+
+def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
+    """The numbers of these classes in the job, int64 [N]. If no class is called by a number, a number is an index.
+
+    Raises InvalidDataset for other names.
+    """
+    names = list(names)
+    numbers = {name: number for number, name in enumerate(classes)}
+    if not any(name.isdecimal() for name in classes):
+        numbers |= {str(number): number for number in range(len(classes))}
+    if unknown := sorted(set(names) - set(numbers)):
+        raise InvalidDataset(
+            f"{source} has classes that the job lacks: {_some(unknown)}. The job has {_some(classes)}; rename or remove them, or name"
+            " the job's classes with --classes"
+        )
+    return np.array([numbers[name] for name in names], np.int64)
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+def _is_held_back(key: bytes, share: float) -> bool:
+    return int.from_bytes(hashlib.sha256(key).digest()[:4]) < share * 2**32
+
+
+def _divided(examples: Examples, is_held_back: Iterable[bool]) -> Labelled:
+    held = np.fromiter(is_held_back, bool)
+    return Labelled(examples.rows(~held), examples.rows(held))
+
+
+def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
+    """A model of pictures also takes the floats that its network does."""
+    inputs = examples.array
+    _, *sides = facts.input.shape
+    fitting = {(tuple(sides), facts.input.dtype)}
+    if facts.scales_pixels:
+        fitting.add(((*sides[1:], sides[0]) if facts.is_channels_last else tuple(sides), "float32"))
+    if (inputs.shape[2:], str(inputs.dtype)) not in fitting:
+        raise InvalidDataset(
+            f"the model takes examples of {facts.input.dtype}{sides}, and {source} has {inputs.dtype}{list(inputs.shape[2:])}"
+        )
+    if inputs.dtype.kind == "f" and not np.isfinite(inputs).all():
+        raise InvalidDataset(f"{source} has values that are infinite or NaN; remove these examples")
+
+
+def _framing(facts: ModelFacts | None) -> tuple[Mode, Frame | None]:
+    if facts is None:
+        return "RGB", None
+    if facts.pictures is None:
+        raise InvalidDataset(
+            f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file"
+        )
+    _, channels, height, width = facts.input.shape
+    return "L" if channels == 1 else "RGB", Frame(height, width, msgspec.convert(facts.pictures, PictureSpec))
+
+
+# ----------------------------------------------------------------
+# The formats
+
+
+def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts | None) -> Labelled:
+    check_exists(folder)
+    rate_hz = facts.sampling_rate_hz if facts is not None else 0
+    find = find_sounds if rate_hz else find_pictures
+
+    def listed(part: Path) -> list[tuple[Path, Path]]:
+        return [(file, file.relative_to(part)) for file in find(part, "**/*")]
+
+    has_parts = (folder / "train").is_dir()
+    train = listed(folder / "train" if has_parts else folder)
+    held = [entry for name in HELD_BACK_FOLDERS if has_parts for entry in listed(folder / name)]
+    if not train or any(len(name.parts) < 2 for _, name in (*train, *held)):
+        raise InvalidDataset(f"{folder} must have {'WAV files' if rate_hz else 'pictures'}, each in the subfolder of its class")
+    if not held:
+        held = [entry for entry in train if _is_held_back(bytes(entry[1]), spec.held_back)]
+        train = sorted(set(train) - set(held))
+    files, names = zip(*train, *held, strict=True)
+    labels = job_labels((name.parent.as_posix() for name in names), spec.classes, folder)
+    if facts is not None and rate_hz:
+        sounds = (read_samples(file, rate_hz) for file in files)
+        inputs = np.stack([fit_samples(sound, facts.input.shape, standardise=facts.standardises_sounds) for sound in sounds])
+    else:
+        inputs = read_pictures(files, *_framing(facts))[:, None]
+    examples = Examples(images=inputs, labels=labels)
+    return Labelled(examples.rows(slice(len(train))), examples.rows(slice(len(train), None)))
+
+
+def _of_known_format(spec: DataSpec) -> Labelled:
+    dataset = load_dataset(spec.source)
+    numbers = job_labels(dataset.classes, spec.classes, spec.source)
+    train, test = (dataset.splits[part] for part in ("train", "test"))
+    if spec.is_own:  # nothing else needs the part for validation
+        validation = dataset.splits["validation"]
+        train = Examples(images=np.concatenate([train.array, validation.array]), labels=np.concatenate([train.labels, validation.labels]))
+    return Labelled(*(Examples(images=part.images, labels=numbers[part.labels]) for part in (train, test)))
+
+
+def _of_arrays(file: Path, spec: DataSpec) -> Labelled:
+    found = read_arrays(file)
+    inputs, *others = found.inputs.values()
+    if others or found.labels is None or inputs.shape[:1] != found.labels.shape:
+        raise InvalidDataset(f"{file} must have one array [N, ...] with the inputs, and `labels` [N]")
+    examples = Examples(images=inputs[:, None], labels=_numbered(found.labels.tolist(), found.classes, spec, file))
+    return _divided(examples, (_is_held_back(row.tobytes(), spec.held_back) for row in inputs))
+
+
+def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts | None) -> Labelled:
+    """Each item is read once. Its index decides whether it is held back, because random changes may give it other values."""
+    dataset = import_factory(factory)()
+    items = (dataset[index] for index in range(len(dataset)))
+    pairs = [(_as_array(value, facts), label if isinstance(label, str) else int(label)) for value, label in items]
+    if len({(value.shape, value.dtype) for value, _ in pairs}) != 1:
+        raise InvalidDataset(f"{factory} must have inputs of one shape and dtype, and at least one")
+    inputs, labels = zip(*pairs, strict=True)
+    examples = Examples(images=np.stack(inputs)[:, None], labels=_numbered(labels, getattr(dataset, "classes", ()), spec, factory))
+    return _divided(examples, (_is_held_back(str(index).encode(), spec.held_back) for index in range(len(inputs))))
+
+
+def _as_array(value: Any, facts: ModelFacts | None) -> np.ndarray:
+    if not isinstance(value, Image.Image):
+        return np.asarray(value)
+    mode, frame = _framing(facts)
+    picture = convert_picture(value, mode)
+    return channels_first(picture if frame is None else frame.fit(picture))
+
+
+def _numbered(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:
+    """A label is a name, or an index of the data's own classes; if they name none, of the job's."""
+    classes = own_classes or spec.classes
+    if wrong := [label for label in labels if not isinstance(label, str) and not 0 <= label < len(classes)]:
+        raise InvalidDataset(f"{source} has the label {wrong[0]}, expected 0..{len(classes) - 1} for {_some(classes)}")
+    return job_labels((label if isinstance(label, str) else str(classes[label]) for label in labels), spec.classes, source)

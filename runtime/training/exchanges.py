@@ -1,0 +1,68 @@
+"""The exchanges of a session with one node that take more than one answer: weights in parts, and invitations."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from drlctl.runtime.errors import InvalidInput, NotAllowed, PeerLost
+from drlctl.runtime.messages import Enrolment, Failure, FitInvite, PartTaken, Refused, TensorPart, Weights, WeightsQuery
+from drlctl.runtime.protocol.events import Received, Send
+from drlctl.runtime.training.common.parts import STALLED_S, Parts, pack_weights
+from drlctl.runtime.transport.codecs.payload import unpack
+from drlctl.runtime.transport.session import Session
+
+
+def send_weights(session: Session, query: WeightsQuery, tensors: Sequence[np.ndarray]) -> None:
+    """Answer a server that has asked for the job's first weights. Raises PeerLost."""
+    parts = Parts(query.job)
+    weights = Send(target="up", message=Weights(request_id=query.request_id, job=query.job), payload=pack_weights(tensors))
+    _send(session, parts.send(weights, time.perf_counter()))
+    while parts.is_busy:
+        event = _receive(session, query.request_id, STALLED_S)
+        if isinstance(event.message, PartTaken):
+            _send(session, parts.on_part(event, event.message))
+
+
+def fetch_weights(session: Session, query: WeightsQuery) -> list[np.ndarray]:
+    """The tensors of the server's Weights. Raises InvalidInput if it has none, and PeerLost."""
+    parts = Parts(query.job)
+    session.send(query)
+    while True:
+        event = parts.complete(_receive(session, query.request_id, STALLED_S))
+        if isinstance(event.message, TensorPart):
+            _send(session, parts.on_part(event, event.message))
+        elif isinstance(event.message, Weights) and event.message.request_id == query.request_id:
+            return unpack(event.payload).tensors
+
+
+def invite_devices(edge: Session, invite: FitInvite, timeout_s: float) -> list[Enrolment]:
+    """Let an edge invite its devices, and return their answers so far. Raises InvalidInput if it is busy, NotAllowed and PeerLost."""
+    edge.send(invite, timeout_s=timeout_s)
+    answers: list[Enrolment] = []
+    while True:
+        message = _receive(edge, invite.request_id, timeout_s).message
+        if getattr(message, "request_id", None) != invite.request_id:
+            continue
+        if not isinstance(message, Enrolment):
+            return answers
+        answers.append(message)
+
+
+def _send(session: Session, sends: Iterable[Send]) -> None:
+    for send in sends:
+        session.send(send.message, *unpack(send.payload).tensors)
+
+
+def _receive(session: Session, request_id: int, timeout_s: float) -> Received:
+    """The next message. Raises for a refusal of the request."""
+    until_s = time.perf_counter() + timeout_s
+    while (received := session.receive(max(0.0, until_s - time.perf_counter()))) is None:
+        if time.perf_counter() >= until_s:
+            raise PeerLost(f"{session.address} did not answer within {timeout_s:g} s")
+    message, tensors = received
+    if isinstance(message, Failure | Refused) and message.request_id == request_id:
+        raise (InvalidInput if isinstance(message, Failure) else NotAllowed)(f"{session.address}: {message.message}")
+    return Received(source="up", message=message, payload=pack_weights(tensors), num_bytes=0, at_s=time.perf_counter())

@@ -1,0 +1,84 @@
+"""The trainer of the server or an edge in a federated job: aggregation, evaluation and checkpoints.
+
+If the clients have their own data, it only averages vectors. It then needs neither torch nor the network's code.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+
+from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.federated.aggregation import Aggregation
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated
+from drlctl.runtime.training.federated.update_codec import UpdateCodec, codec_seed
+
+if TYPE_CHECKING:
+    from drlctl.runtime.training.federated.server_network import ServerNetwork
+
+
+class ServerTrainer:
+    """Aggregation at the server or at an edge. Only the server evaluates and writes checkpoints."""
+
+    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+        job = prepare.job
+        self._folder = prepare.folder
+        self._tested: ServerNetwork | None = None
+        if job.data.is_own:
+            assert job.facts is not None
+            self.num_trained = job.facts.num_trained
+            """Values with gradients."""
+            self.prepared = _without_network(prepare, job.facts.num_parameters)
+        else:
+            from drlctl.runtime.training.federated.server_network import ServerNetwork  # imports torch
+
+            self._tested = ServerNetwork(prepare, after_step)
+            self.num_trained = self._tested.num_trained
+            self.prepared = self._tested.prepared
+        self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, codec_seed(prepare))
+        self._aggregation = Aggregation(job, self.prepared.num_parameters, prepare.role, self.num_trained)
+        if self._folder is not None and prepare.role == "root":
+            self.prepared = resumed(self.prepared, self._folder)
+            self._aggregation.restore(self._folder)
+        elif self._folder is not None:
+            self._codec.restore(self._folder)
+
+    def decode(self, task: Decode) -> Decoded:
+        """Decode a contribution."""
+        return self._codec.read(task)
+
+    def aggregate(self, task: Aggregate) -> Aggregated:
+        """New weights from a round's updates; at an edge, also the encoded update for the node above.
+
+        Raises the errors of `Aggregation.combine` and compressors, and OSError.
+        """
+        done = self._aggregation.combine(task, self._folder)
+        if task.upwards is None or task.base is None or done.weights is None:
+            return done
+        update = np.subtract(done.weights, task.base, dtype=np.float32)
+        written = self._codec.write(update, None, number=task.upwards.round, sent_round=task.sent_round)
+        if self._folder is not None:
+            self._codec.save(self._folder)
+        return msgspec.structs.replace(done, header=task.upwards, parameters=written.parameters, payload=written.payload)
+
+    def evaluate(self, task: Evaluate) -> Evaluated:
+        """Accuracy and loss on the test split."""
+        assert self._tested is not None, "clients evaluate if they have their own data"
+        accuracy, loss = self._tested.evaluate(task.weights)
+        return Evaluated(job=task.job, accuracy=accuracy, test_loss=loss)
+
+    def save(self, task: Save) -> Saved:
+        """Save the server's state if the job has a folder. Raises OSError."""
+        if self._folder is not None:
+            self._aggregation.save(task, self._folder)
+        return Saved(job=task.job)
+
+
+def _without_network(prepare: Prepare, num_parameters: int) -> Prepared:
+    if prepare.role != "root":
+        return Prepared(job=prepare.job.name, num_parameters=num_parameters)
+    weights, frozen = prepare.start_weights()
+    return Prepared(job=prepare.job.name, num_parameters=num_parameters, weights=weights, base=frozen if frozen.size else None)

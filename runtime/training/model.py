@@ -1,0 +1,211 @@
+"""The job of a model that was added to drlctl, on the trainer's host: its first weights, and the state dict of its result.
+
+Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code of its factory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+from msgspec.structs import replace
+from safetensors.torch import save as save_state
+from torch import nn
+
+from drlctl.runtime.artifacts.examples import random_tensor
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
+from drlctl.runtime.models.added.hub_architectures import architecture_of
+from drlctl.runtime.models.added.spec import HUB_FACTORY
+from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.learn.export import KeywordInputs, name_tensors
+from drlctl.runtime.models.learn.trained_network import own_network, trained_network
+from drlctl.runtime.models.learn.transfer import resize_heads
+from drlctl.runtime.models.networks.factories import make_network
+from drlctl.runtime.models.registry import find_spec
+from drlctl.runtime.models.spec.identity import weights_key
+from drlctl.runtime.models.spec.zoo import ModelSpec
+from drlctl.runtime.pictures import PictureSpec, is_picture
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.network import layout_of, load_weights, make_job_network, return_logits, take_examples
+from drlctl.runtime.training.transfer.transferred import Transferred
+
+
+class ModelJob(NamedTuple):
+    """A job that nodes can run, and what its server gets from the session."""
+
+    job: FitJob
+    start: tuple[np.ndarray, np.ndarray]
+    """The first weights float32 [P], and the frozen ones float32 [F]."""
+
+
+def job_of_model(job: FitJob) -> ModelJob:
+    """The job with the network, the preprocessing and the weights of `job.model`, and with its classes unless the job names others.
+
+    For other classes the head is new, but keeps what the model knows about classes of the same name.
+    Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's settings do not fit it.
+    """
+    import_from_here()
+    spec = find_spec(job.model)
+    manifest = load_manifest(ensure_model(job.model))
+    _check_trainable(spec, manifest.answer)
+    served = _served_network(spec, len(manifest.classes))
+    example = torch.from_numpy(random_tensor(spec.input, np.random.default_rng(0)))
+    facts, logits = _observe(served, _input_facts(spec, manifest.version), spec, example)
+    known = manifest.classes or tuple(map(str, range(logits.shape[1])))
+    classes = job.data.classes or known
+    if not facts.heads and (job.head_only or classes != known):
+        raise InvalidModel(f"{spec.name} has no linear layer that computes its logits, so it can only be trained whole, for its classes")
+    if len(set(classes)) < len(classes):
+        raise InvalidModel(f"several classes of {spec.name} have the same name; give the job's classes with --classes")
+    job = _changed(job, network=_network_spec(spec), data=replace(job.data, classes=classes), facts=facts)
+    network = make_job_network(job)
+    _copy_weights(served, network, facts.heads, known, job)
+    if _logits(network, example).shape != (1, len(classes)):
+        raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
+    if classes == known and not torch.allclose(_logits(network, example), logits, rtol=1e-3, atol=1e-4):
+        raise InvalidModel(f"{job.network.factory} with the weights of {spec.name} gives other answers; it has state that is not saved")
+    weights = flat.to_vector(network)
+    frozen = flat.joined(flat.frozen(network)).astype(np.float32, copy=False)
+    sizes = {"num_trained": flat.num_trainable(network), "num_parameters": weights.size, "num_frozen": frozen.size}
+    if not sizes["num_trained"]:
+        raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
+    return ModelJob(_changed(job, facts=replace(facts, layout=layout_of(network), **sizes)), (weights, frozen))
+
+
+def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:
+    """Write the state dict of the factory's network after any job, as safetensors. The arrays are those of the server's Weights.
+
+    Raises InvalidTensor for weights of another network, InvalidModel and OSError.
+    """
+    import_from_here()
+    network = make_job_network(job)
+    if job.facts is not None:
+        load_weights(network, weights, frozen)
+    else:
+        if job.transfer is not None and (transferred := Transferred(job, job.transfer, network)).lacks_base:
+            transferred.take_over(frozen)
+        flat.from_vector(network, weights)
+    write_atomically(
+        path, save_state({name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()})
+    )
+
+
+def _changed(job: FitJob, **changes: object) -> FitJob:
+    try:
+        return replace(job, **changes)
+    except ValueError as exc:
+        raise InvalidConfig(str(exc)) from exc
+
+
+def _check_trainable(spec: ModelSpec, answer: str) -> None:
+    if spec.factory is None:
+        raise InvalidModel(f"{spec.name} is an ONNX file, which cannot be trained; add its PyTorch network with `drlctl models add`")
+    if answer != CLASS:
+        raise InvalidModel(
+            f"a job trains classifiers, and the answer of {spec.name} is {answer!r}; if it is one, add it with --answer class"
+        )
+    if spec.further_inputs:
+        raise InvalidModel(f"a job trains networks with one input, and {spec.name} has {', '.join(spec.inputs)}")
+
+
+def _network_spec(spec: ModelSpec) -> NetworkSpec:
+    assert spec.factory is not None
+    factory, arguments = architecture_of(Path(spec.arguments["folder"])) if spec.factory == HUB_FACTORY else (spec.factory, spec.arguments)
+    return NetworkSpec(factory=factory, arguments=arguments)
+
+
+def _served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
+    """The factory's network with the weights that the model serves."""
+    assert spec.factory is not None
+    if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
+        network = own_network(spec)
+        return network.network if isinstance(network, KeywordInputs) else network
+    file = cache_dir() / "trained" / f"{weights_key(spec)[:32]}.safetensors"
+    trained = trained_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
+    network = make_network(spec.factory, spec.arguments, spec.fit.seed)
+    names = list(network.state_dict())
+    prefixes = (name.removesuffix(names[0]) for name in trained if name.endswith(names[0]))  # of the wrappers for pixels and exits
+    prefix = next((prefix for prefix in prefixes if all(prefix + name in trained for name in names)), None)
+    if prefix is None:
+        raise InvalidModel(f"the trained weights of {spec.name} lack layers of {spec.factory}; build it again without exits")
+    state = {name: trained[prefix + name] for name in names}
+    resize_heads(network, state, num_classes)
+    network.load_state_dict(state)
+    return network
+
+
+def _input_facts(spec: ModelSpec, version: str) -> ModelFacts:
+    own = spec.own_inputs[0] if spec.is_untouched else None
+    pictures = spec.pictures or (PictureSpec() if own is None and is_picture(spec.input.shape, spec.input.dtype) else None)
+    if spec.input.shape[:1] != (1,):
+        raise InvalidModel(f"a job needs an input whose first axis is the batch, and {spec.name} has {list(spec.input.shape)}")
+    return ModelFacts(
+        version=version,
+        input=spec.input,
+        input_name=spec.input_name or "",
+        pictures=msgspec.json.decode(msgspec.json.encode(pictures)),
+        scales_pixels=spec.scale_pixels and (own is None or own.dtype != "uint8"),
+        is_channels_last=pictures is not None and own is not None and is_channels_last(own),
+        sampling_rate_hz=spec.sampling_rate_hz,
+        standardises_sounds=spec.standardises_sounds,
+        has_softmax=spec.reading.scores == PROBABILITIES,
+    )
+
+
+def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor) -> tuple[ModelFacts, torch.Tensor]:
+    """The facts with the network's exits and heads, and its logits [1, C] for the example. The network gets a job's hooks."""
+    called: list[tuple[str, int]] = []
+    for name, layer in network.named_modules():
+        if isinstance(layer, nn.Linear | nn.Conv2d):
+            layer.register_forward_hook(lambda layer, *_, name=name: called.append((name, len(layer.weight))))
+    try:
+        with torch.no_grad():
+            tensors = list(name_tensors(take_examples(network, facts).eval()(torch.cat([example, example]))).values())
+    except RuntimeError as exc:
+        raise InvalidModel(f"{spec.name} must take batches to be trained, but fails for two examples: {exc}") from exc
+    outputs = spec.reading.outputs[:1] if spec.own_outputs and not spec.has_exits else tuple(range(len(tensors)))
+    shapes = {tuple(tensors[place].shape) for place in outputs}
+    num_classes = tensors[outputs[-1]].shape[-1]
+    if shapes != {(2, num_classes)}:
+        raise InvalidModel(f"{spec.name} must return [N, number of classes] to be trained, got {sorted(shapes)} for two examples")
+    heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[-len(outputs) :]
+    facts = replace(facts, outputs=outputs, heads=heads)
+    return facts, _logits(return_logits(network, facts), example)
+
+
+def _logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
+    with torch.no_grad():
+        logits: torch.Tensor = network.eval()(example)[-1]
+    return logits
+
+
+def _copy_weights(served: nn.Module, network: nn.Module, heads: Sequence[str], known: Sequence[str], job: FitJob) -> None:
+    """Copy all weights. In the heads, a class that the model does not know starts from random ones."""
+    state = served.state_dict()
+    classes = job.data.classes
+    same = [(place, known.index(name)) for place, name in enumerate(classes) if name in known]
+    for head in heads:
+        layer = network.get_submodule(head)
+        if len(same) < len(classes):
+            with torch.random.fork_rng(devices=[]):
+                torch.manual_seed(job.seed)
+                layer.reset_parameters()  # type: ignore[operator]  # it is linear or a convolution
+        for kind, tensor in layer.state_dict().items():
+            for place, known_place in same:
+                tensor[place] = state[f"{head}.{kind}"][known_place]
+            state[f"{head}.{kind}"] = tensor
+    try:
+        network.load_state_dict(state)
+    except RuntimeError as exc:
+        raise InvalidModel(f"nodes cannot build this network from its configuration: {exc}; add it with a factory of your own") from exc

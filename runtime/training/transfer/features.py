@@ -1,0 +1,57 @@
+"""Training of a head on stored features. The frozen layers below it compute each example once, and not once in every round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import nn
+
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.network import device_of, evaluation_batches
+
+
+def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
+    """The head if the job trains nothing else, and if its result is the network's answer; otherwise None."""
+    if job.facts is None or not job.head_only or len(job.facts.heads) != 1:
+        return None
+    head = network.get_submodule(job.facts.heads[0])
+    if not isinstance(head, nn.Linear) or flat.num_elements(head) != flat.num_elements(network):
+        return None
+    answer, inputs = _run(network, head, examples.array[:1, 0])
+    with torch.no_grad():
+        return head if len(answer) == len(inputs) == 1 and torch.equal(head(inputs[0]), answer[0]) else None
+
+
+class Features:
+    """The inputs of the head for some examples. `examples` has them once `compute` has returned."""
+
+    def __init__(self, network: nn.Module, head: nn.Linear, source: Examples) -> None:
+        self._network = network
+        self._head = head
+        self._source = source
+        self._digest = ""
+        self._num_done = 0
+        self.examples = Examples(images=np.zeros((len(source.labels), 1, head.in_features), np.float32), labels=source.labels)
+
+    def compute(self, digest: str, after: Callable[[], None]) -> None:
+        """Compute what is missing for the frozen weights with this digest. If `after` raises to stop, the next call goes on from there."""
+        if digest != self._digest:
+            self._digest = digest
+            self._num_done = 0
+        for rows in evaluation_batches(self._source):
+            if rows.stop > self._num_done:
+                _, (inputs,) = _run(self._network, self._head, self._source.array[rows, 0])
+                self.examples.array[rows, 0] = inputs.cpu().numpy()
+                self._num_done = rows.stop
+                after()
+
+
+def _run(network: nn.Module, head: nn.Module, batch: np.ndarray) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+    """The logits of each exit, and the input of each call of the head."""
+    inputs: list[torch.Tensor] = []
+    with head.register_forward_pre_hook(lambda _, given: inputs.append(given[0])), torch.no_grad():
+        return network.eval()(torch.tensor(batch, device=device_of(network))), inputs

@@ -1,0 +1,115 @@
+"""A client's own examples, numbered by the job's classes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+from PIL import Image
+from scipy.io import wavfile
+
+from drlctl.runtime.errors import InvalidDataset, NotAllowed
+from drlctl.runtime.messages import DataSpec, FitJob, ModelFacts, TensorSpec
+from drlctl.runtime.training.access import TrainingAccess, access_for
+from drlctl.runtime.training.data.labelled import job_labels, read_labelled
+
+CLASSES = ("cat", "dog", "fox")
+SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
+PICTURES = ModelFacts(version="", input=TensorSpec(shape=(1, 3, 4, 4), dtype="uint8"), pictures={"fit": "stretch"}, scales_pixels=True)
+VECTORS = ModelFacts(version="", input=TensorSpec(shape=(1, 2), dtype="float32"))
+
+
+def own(source: object) -> DataSpec:
+    return DataSpec(source=str(source), partition="own", classes=CLASSES)
+
+
+def paint(folder: Path, classes: tuple[str, ...], count: int) -> Path:
+    for name in classes:
+        (folder / name).mkdir(parents=True, exist_ok=True)
+        for index in range(count):
+            Image.new("RGB", (5 + index, 9), (SHADE[name], index, 0)).save(folder / name / f"{index}.png")
+    return folder
+
+
+class Pets:
+    """As torchvision's ImageFolder without a transform."""
+
+    classes = ("fox", "dog")
+
+    def __len__(self) -> int:
+        return 20
+
+    def __getitem__(self, index: int) -> tuple[Image.Image, int]:
+        return Image.new("L", (7, 7), SHADE[self.classes[index % 2]]), index % 2
+
+
+@pytest.mark.parametrize("classes", [("dog",), ("dog", "fox"), CLASSES])
+def test_a_class_has_the_number_of_the_job_and_every_picture_is_used(tmp_path: Path, classes: tuple[str, ...]) -> None:
+    train, held_back = read_labelled(own(paint(tmp_path, classes, 20)), PICTURES)
+    assert 0 < len(held_back.labels) == 20 * len(classes) - len(train.labels) < len(train.labels)
+    for part in (train, held_back):
+        assert part.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in part.labels]
+
+
+def test_a_picture_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
+    before, after = (read_labelled(own(paint(tmp_path, CLASSES, count)), PICTURES).held_back for count in (10, 20))
+    assert {row.tobytes() for row in before.array} < {row.tobytes() for row in after.array}
+
+
+def test_given_parts_are_kept(tmp_path: Path) -> None:
+    for part, count in (("train", 3), ("val", 1), ("test", 1)):
+        paint(tmp_path / part, ("dog",), count)
+    assert [len(part.labels) for part in read_labelled(own(tmp_path), PICTURES)] == [3, 2]
+
+
+def test_sounds_get_the_length_of_the_input(tmp_path: Path) -> None:
+    (tmp_path / "train/fox").mkdir(parents=True)
+    wavfile.write(tmp_path / "train/fox/a.wav", 8000, np.full(1, 16384, np.int16))
+    facts = msgspec.structs.replace(VECTORS, sampling_rate_hz=8000)
+    train, _ = read_labelled(msgspec.structs.replace(own(tmp_path), held_back=1e-9), facts)
+    assert (train.array.tolist(), train.labels.tolist()) == ([[[0.5, 0.0]]], [2])
+    with pytest.raises(InvalidDataset, match="must have 16000 samples per second"):
+        read_labelled(own(tmp_path), msgspec.structs.replace(facts, sampling_rate_hz=16000))
+
+
+def test_arrays_are_numbered_by_the_names_of_their_classes(tmp_path: Path) -> None:
+    inputs = np.arange(40, dtype=np.float32).reshape(20, 2)
+    np.savez(tmp_path / "a.npz", x=inputs, labels=np.arange(20) // 10, classes=np.array(["fox", "cat"]))
+    train, _ = read_labelled(own(tmp_path / "a.npz"), VECTORS)
+    assert train.labels.tolist() == [2 if value < 20 else 0 for value in train.array[:, 0, 0]]
+
+
+def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
+    labels = np.zeros(9, int)
+    np.savez(tmp_path / "wide.npz", x=np.arange(27, dtype=np.float32).reshape(9, 3), labels=labels)
+    np.savez(tmp_path / "label.npz", x=np.zeros((9, 2), np.float32), labels=labels + 3)
+    for source, facts, message in (
+        (paint(tmp_path / "owls", ("dog", "owl"), 5), PICTURES, "classes that the job lacks: 'owl'"),
+        (tmp_path / "owls/dog", PICTURES, "each in the subfolder of its class"),
+        (paint(tmp_path / "dogs", ("dog",), 5), VECTORS, "and no pictures"),
+        (tmp_path / "wide.npz", VECTORS, r"float32\[2\], and .* has float32\[3\]"),
+        (tmp_path / "label.npz", VECTORS, "has the label 3, expected 0..2"),
+    ):
+        with pytest.raises(InvalidDataset, match=message):
+            read_labelled(own(source), facts)
+
+
+def test_a_number_is_an_index_only_if_no_class_is_called_by_one() -> None:
+    assert job_labels(["2", "cat"], CLASSES, "here").tolist() == [2, 0]
+    with pytest.raises(InvalidDataset, match="lacks: '1'"):
+        job_labels(["1"], ("3", "7"), "here")
+
+
+def test_only_the_operator_can_name_a_dataset() -> None:
+    """Not a job, and not a scenario whose nodes allow what it needs."""
+    code = f"dataset:{__name__}:Pets"
+    job = FitJob(model="m", data=own("pets"))
+    train, _ = read_labelled(TrainingAccess(data={"pets": code}).resolve(job).data, PICTURES)
+    assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
+    hostile = FitJob(model="m", data=own(code))
+    with pytest.raises(NotAllowed, match="no data set named"):
+        access_for([hostile]).resolve(hostile)
+    with pytest.raises(InvalidDataset, match="no data set"):
+        read_labelled(hostile.data, PICTURES)

@@ -1,0 +1,51 @@
+"""A small added model, and three clients with different classes of their own, for tests of jobs on own data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import nn
+
+FACTORY = f"{__name__}:Shades"
+COLOURS = {"red": (200, 40, 40), "green": (40, 200, 40), "blue": (40, 40, 200)}
+STOCK = {"device-0": ("red", "green", "blue"), "device-1": ("green", "blue"), "device-2": ("red", "green")}
+MEAN, STD = (0.1, 0.2, 0.3), (0.5, 0.4, 0.3)
+
+
+class Shades(nn.Module):
+    """An ordinary network for floats, with five classes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Sequential(nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.ReLU())
+        self.last = nn.Linear(8, 5)
+
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"logits": self.last(self.body(x).mean((2, 3)))}
+
+
+def paint_shops(folder: Path) -> dict[str, Path]:
+    """Device -> its folder, with 12 pictures of each class to train on and 3 to hold back."""
+    rng = np.random.default_rng(0)
+    for shop, classes in STOCK.items():
+        for name in classes:
+            for index in range(15):
+                path = folder / shop / ("train" if index < 12 else "test") / name / f"{index}.png"
+                path.parent.mkdir(parents=True, exist_ok=True)
+                Image.fromarray((COLOURS[name] + rng.integers(-40, 40, (8, 8, 3))).astype(np.uint8)).save(path)
+    return {shop: folder / shop for shop in STOCK}
+
+
+def plain_answers(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
+    """Right answers and mean loss of a state dict on a shop's held-back pictures, by plain PyTorch."""
+    network = Shades()
+    network.last = nn.Linear(8, len(COLOURS))
+    network.load_state_dict(state)
+    files = sorted(folder.glob("test/*/*.png"))
+    pictures = torch.tensor((np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD, dtype=torch.float32)
+    labels = torch.tensor([list(COLOURS).index(file.parent.name) for file in files])
+    logits = network.eval()(pictures.permute(0, 3, 1, 2))["logits"]
+    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(logits, labels).item()
