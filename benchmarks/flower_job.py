@@ -44,7 +44,7 @@ def first(seed: str, file: str) -> None:
 def server(num_clients: str, rounds: str, first_file: str, last_file: str) -> None:
     flwr = importlib.import_module("flwr")
     names, weights = zip(*sorted(load_file(first_file).items()), strict=True)
-    last = []
+    last: list[np.ndarray] = []
 
     def keep(_round: int, arrays: list[np.ndarray], _config: object) -> None:
         last[:] = arrays
@@ -70,7 +70,7 @@ def client(folder: str, seed: str) -> None:
     def fit(_self: object, arrays: list[np.ndarray], _config: object) -> tuple[list[np.ndarray], int, dict[str, float]]:
         load(arrays)
         optimiser = torch.optim.AdamW(network.train().parameters(), lr=1e-3, weight_decay=0.0, fused=True)
-        for batch in torch.randperm(len(labels)).split(BATCH)[: len(labels) // BATCH]:
+        for batch in torch.split(torch.randperm(len(labels)), BATCH)[: len(labels) // BATCH]:
             optimiser.zero_grad()
             torch.autograd.backward(cross_entropy(network(sounds[batch]), labels[batch]))
             optimiser.step()
