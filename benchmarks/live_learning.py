@@ -1,4 +1,4 @@
-"""Plain PPO and DQN of Stable-Baselines3 learn on the live environment, and a pause of the agent does not change an episode's cost.
+"""Plain PPO and DQN of Stable-Baselines3 on the live environment, and the cost of a pause of the agent.
 
 The scenario is `congested`, so links and speeds are EMULATED.  The agents never see a simulator.  Each one plays the same held-out
 episodes before and after its training.  A part takes a few minutes, because requests arrive in real time.
@@ -78,12 +78,12 @@ def pauses() -> None:
 
 
 def learning(name: str, timesteps: int, seed: int) -> None:
-    """One algorithm before and after its training.  It samples its actions at first, as in the training."""
+    """One algorithm before and after its training.  Random actions stand for the untrained agent."""
     algorithm, settings = SETTINGS[name]
     with gymnasium.make(LIVE, scenario="congested") as env:
         monitor = Monitor(env)
         agent = algorithm("MultiInputPolicy", monitor, seed=seed, device="cpu", **settings)
-        show(f"{name}, untrained", play(env, lambda _: env.action_space.sample()))
+        show(f"{name}, random actions", play(env, lambda _: env.action_space.sample()))
         began_s = time.perf_counter()
         agent.learn(timesteps)
         label = f"{name}, after {agent.num_timesteps} steps in {time.perf_counter() - began_s:.0f} s"
