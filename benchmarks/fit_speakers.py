@@ -110,7 +110,7 @@ def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> N
     for process in nodes:
         assert process.stdout is not None
         assert json.loads(process.stdout.readline() or "{}").get("ready"), "a node has not started; see the log"
-    options = ("--model", model, "--rounds", rounds, "--seed", seed, "--name", model)
+    options = ("--model", model, "--rounds", rounds, "--seed", seed, "--name", model, "--no-build")  # Flower builds no model either
     print(finish(start(*DRLCTL, "fit", *options, *(f"--address={address}" for address in addresses))))
 
 

@@ -37,7 +37,8 @@ from drlctl.console.completion import complete_model, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
-    from drlctl.experiments.studies.fit.run import FitRun
+    from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
+    from drlctl.runtime.models.build import NewVersion
     from drlctl.workflows.jobs.own_data import OnClients
 
 
@@ -97,6 +98,10 @@ def command(
     ] = None,
     seed: JobSeedOption = None,
     settings: SetOption = None,
+    build: Annotated[bool, typer.Option("--build/--no-build", help="Build a new version of the model from the result.")] = True,
+    release: Annotated[
+        bool, typer.Option("--release", help="Roll that version out to the site if it is better on the held-back data.")
+    ] = False,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
     running: Annotated[bool, typer.Option("--running", help="Train on the system that `drlctl up` runs, beside its requests.")] = False,
     state: StateOption = None,
@@ -113,15 +118,21 @@ def command(
     With a scenario or --clients, the command starts a cloud, edges and devices on this host, which divide one data set.  It counts the
     bytes that cross the scenario's links.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
 
-    The run's folder gets the state dict as weights.safetensors.  Nodes save their state, so --resume continues after a crash.
+    The run's folder gets the state dict as weights.safetensors.  A model gets a new version, which is compared with the old one on the
+    held-back data.  Nodes save their state, so --resume continues after a crash, and --resume with --release releases a finished run.
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.releases import site_key
     from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
     refuse_between(given, settings or ())
+    if release and (running or not build or not (model or resume)):
+        raise typer.BadParameter("it needs --model or --resume, and neither --running nor --no-build", param_hint="--release")
+    if release:
+        site_key(site or site_dir())  # fails before the training
     is_own = not ON_MACHINES.isdisjoint(given) or bool(model and not (scenario or clients or running))
     names = read_classes(classes) if classes is not None else ()
     options = [
@@ -147,14 +158,41 @@ def command(
         chosen = load_job_scenario(scenario, options)
         here = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
         start = (lambda progress, on_unfinished: fitting.fit_on_running(chosen.fit, state, progress)) if running else here
-    run_and_show(start, wide=wide, as_json=as_json)
+    trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
+    if release and trained is None:
+        raise typer.BadParameter("this run has trained no model", param_hint="--release")
+    if release and trained is not None:
+        _release(site or site_dir(), *trained)
 
 
-def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool) -> None:
-    """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue."""
+def _release(site: Path, version: TrainedVersion, built: NewVersion) -> None:
+    """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
+    from drlctl.runtime.models.registry import register
+    from drlctl.runtime.models.spec.zoo import ZOO
+    from drlctl.workflows.releasing import follow, release_trained
+
+    release, order = release_trained(site, version)
+    note(f"release {release.number}: {release.label}")
+    end = follow(site, order, note)
+    if end.result == "withdrawn":
+        note(end.reason)
+        raise typer.Exit(1)
+    if version.model not in ZOO:
+        register(built.spec, folder=built.folder)
+    note(f"release {release.number} is in use")
+
+
+def run_and_show(
+    start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False
+) -> tuple[TrainedVersion, NewVersion] | None:
+    """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue.
+
+    `build`: make and return the new version, if the run has trained a model.
+    """
     from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.fit.report import fit_report
     from drlctl.workflows.jobs.fitting import how_to_go_on
+    from drlctl.workflows.jobs.new_version import make_version
 
     unfinished: list[FitRun] = []
     try:
@@ -166,10 +204,17 @@ def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool) -> 
                 show(ended_early, fit_report(ended_early, {}), wide=wide, as_json=as_json)
             note(how_to_go_on(ended_early))
         raise
-    if run.folder:
-        folder = RunFolder(Path(run.folder))
+    if not run.folder:
+        show(run, fit_report(run, {}), wide=wide, as_json=as_json)
+        return None
+    folder = RunFolder(Path(run.folder))
+    try:
+        with ProgressLine() as progress:
+            trained = make_version(run, progress) if build else None
+    finally:  # the job's results are there even if the build fails
         show_run(folder, wide=wide, as_json=as_json)
         if folder.weights.exists():
             note(f"weights: {folder.weights}")
-    else:
-        show(run, fit_report(run, {}), wide=wide, as_json=as_json)
+    if trained is not None:
+        note(f"new version: {trained[0].folder}")
+    return trained

@@ -52,6 +52,8 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 
 NOT_WHERE_IT_RUNS = frozenset({"clients", "out", "name"})
 """Options that the running system has settled already."""
+AFTER_THE_JOB = frozenset({"build", "release", "site"})
+"""Options that a finished run takes too."""
 ON_MACHINES = frozenset({"address", "site", "client"})
 """Options that choose running nodes with their own data."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
@@ -150,7 +152,9 @@ def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
 def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
     """Raise a usage error for options and settings that have no effect beside another option, for any job."""
     if "resume" in given:
-        refuse_beside("--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json"}))
+        refuse_beside(
+            "--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB})
+        )
     if "running" in given:
         settled = [*_spelt(NOT_WHERE_IT_RUNS.intersection(given)), *keys_below(settings, ("topology", "fit.data.num_clients"))]
         settled += _spelt(ON_MACHINES.intersection(given))

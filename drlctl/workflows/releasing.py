@@ -10,9 +10,12 @@ from typing import Literal
 import msgspec
 
 from drlctl.agents.learned.bundle import Bundle
+from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.release import Release
+from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
-from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState
+from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, publish
 from drlctl.workflows.generalist import generalist_bundle
 
 LOOK_S = 0.1
@@ -47,6 +50,24 @@ def policy_for(site: Path, model_dirs: Sequence[Path]) -> Bundle | None:
         if manifest.model == decided.model and not decided.fits_version(manifest.version):
             return generalist_bundle(model_dir)
     return None
+
+
+def release_trained(site: Path, version: TrainedVersion) -> tuple[Release, Order]:
+    """Order the rollout of a trained version, with a trial.
+
+    Raises InvalidRelease unless it is better than the version that the site serves, and like `publish`.
+    """
+    if not version.is_better:
+        raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
+    releases = ReleaseFolder(site)
+    served = releases.read(number).release.versions.get(version.model) if (number := releases.present()) else None
+    if served not in (None, version.old_version, version.version):
+        raise InvalidRelease(
+            f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
+            f" `drlctl release {version.folder}` releases it all the same"
+        )
+    folders = [Path(version.folder)]
+    return publish(site, folders, policy_for(site, folders))
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:

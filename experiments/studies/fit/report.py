@@ -59,6 +59,7 @@ def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Repo
             Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
             Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
             *(Section("Accuracy on held-back data", [held_back_grid(job)]) for job in run.jobs if job.held_back or job.held_back_before),
+            *([Section("New version", [Text((run.version.describe(), *run.version.notes))])] if run.version is not None else []),
             Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
         ],
     )

@@ -24,6 +24,33 @@ class LeftOut(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
+class TrainedVersion(msgspec.Struct, frozen=True, kw_only=True):
+    """The version of a model that was built from a job's weights."""
+
+    model: str
+    version: str
+    old_version: str
+    """The one from which the job started."""
+    folder: str
+    accuracy: float | None
+    old_accuracy: float | None
+    """Of the job's last and first weights, on the same held-back data.  None if no client has measured both."""
+    notes: tuple[str, ...] = ()
+
+    @property
+    def is_better(self) -> bool:
+        """Whether it has more right answers than the old one."""
+        return self.accuracy is not None and self.old_accuracy is not None and self.accuracy > self.old_accuracy
+
+    def describe(self) -> str:
+        """The comparison in words."""
+        subject = f"version {self.version} of {self.model}"
+        if self.accuracy is None or self.old_accuracy is None:
+            return f"{subject} cannot be compared with {self.old_version}, because no client has measured both"
+        verdict = "better" if self.is_better else "not better"
+        return f"{subject} is {verdict} than {self.old_version} on the held-back data: {self.accuracy:.1%} against {self.old_accuracy:.1%}"
+
+
 class FitRun(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the jobs of a run."""
 
@@ -36,6 +63,7 @@ class FitRun(msgspec.Struct, frozen=True, kw_only=True):
     left_out: tuple[LeftOut, ...] = ()
     unplayed: tuple[str, ...] = ()
     """Names of the jobs that have not started, or were interrupted."""
+    version: TrainedVersion | None = None
 
 
 class _Line(msgspec.Struct, frozen=True):

@@ -1,0 +1,64 @@
+"""The end of a job that has trained a model: build its new version, and compare that with the old one on held-back data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
+from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
+from drlctl.experiments.studies.fit.summary import FitSummary
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.messages import FitJob
+from drlctl.runtime.models.build import NewVersion, build_version, ensure_model
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.training.federated.scores import before_and_after
+
+
+def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVersion] | None:
+    """Build the version of a finished run, unless it is built, and add it to the run's summary.  None if no model was trained.
+
+    Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
+    """
+    if len(run.jobs) != 1 or not run.jobs[0].model or not run.folder:
+        return None
+    folder = RunFolder(Path(run.folder))
+    (job,) = read_json(folder.path / JOBS_NAME, tuple[FitJob], "the jobs of a run of `drlctl fit`")
+    assert job.facts is not None, "the job of a model has facts"
+    present = load_manifest(ensure_model(job.model)).version
+    if present != job.facts.version:
+        raise InvalidInput(
+            f"this run has trained version {job.facts.version} of {job.model!r}, but this host has {present} now; --no-build shows the run"
+        )
+    import_from_here()
+    built = build_version(job.model, folder.weights, job.data.classes, progress)
+    before, after = _accuracies(job, run.jobs[0])
+    manifest = load_manifest(built.folder)
+    version = TrainedVersion(
+        model=job.model,
+        version=manifest.version,
+        old_version=job.facts.version,
+        folder=str(built.folder),
+        accuracy=after,
+        old_accuracy=before,
+        notes=(*manifest.notes, *manifest.warnings),
+    )
+    write_json(folder.summary, msgspec.structs.replace(run, version=version))
+    return version, built
+
+
+def _accuracies(job: FitJob, summary: FitSummary) -> tuple[float | None, float | None]:
+    """Of the job's first and last weights, on the same held-back examples."""
+    if job.data.is_own:
+        return before_and_after(summary.held_back_before, summary.held_back) or (None, None)
+    from drlctl.runtime.training.common.network import evaluate_network, load_weights, make_job_network  # these import torch
+    from drlctl.runtime.training.data.job import load_job_data
+    from drlctl.runtime.training.model import job_of_model
+
+    network = make_job_network(job)
+    load_weights(network, *job_of_model(job).start)
+    return evaluate_network(network, load_job_data(job.data, job.facts).test)[0], summary.accuracy
