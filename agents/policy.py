@@ -45,6 +45,17 @@ class LearningPolicy(Policy, Protocol):
         """Called once for each request that ended, before the next decision."""
 
 
+@runtime_checkable
+class TauRule(Protocol):
+    """Chooses the local steps per round (tau) of the training job beside the requests."""
+
+    def reset(self, seed: int) -> None:
+        """Start an episode."""
+
+    def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
+        """One of the job's `taus` for the next observation of each of N episodes, [N].  It counts where a tau is due."""
+
+
 class BatchPolicy(Policy, Protocol):
     """A policy without memory that also decides many requests at once, which makes its evaluation in the simulator fast."""
 

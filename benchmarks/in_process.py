@@ -20,7 +20,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, LocalSteps
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauController
 from drlctl.runtime.transport.codecs.payload import pack
@@ -76,10 +76,10 @@ def run_job(job: FitJob, controller: TauController | None = None, clock: Clock |
     torch.set_num_threads(1)
     if job.architecture == "centralised":
         return _run_centralised(job)
-    return _Federated(job).run(controller or FixedTau(tau=job.tau.tau), clock or Clock(0.0, 0.0))
+    return Federated(job).run(controller or FixedTau(tau=job.tau.tau), clock or Clock(0.0, 0.0))
 
 
-class _Federated:
+class Federated:
     """The server and all clients of a federated job."""
 
     def __init__(self, job: FitJob) -> None:
@@ -92,6 +92,19 @@ class _Federated:
         assert self._server.prepared.weights is not None
         self._weights: np.ndarray = self._server.prepared.weights
         self._up_bytes = 0
+        self._num_rounds = 0
+
+    def advance(self, tau: int, *, compare: bool) -> Aggregated:
+        """One more round.  `compare`: with the estimates for adaptive tau."""
+        self._num_rounds += 1
+        done = self._round(self._num_rounds, tau, compare=compare)
+        assert done.weights is not None, done.error
+        self._weights = done.weights
+        return done
+
+    def test_loss(self) -> float | None:
+        """Of the present weights, as the server reports it."""
+        return self._server.evaluate(Evaluate(job=self._job.name, weights=self._weights)).test_loss
 
     def run(self, controller: TauController, clock: Clock) -> JobResult:
         state, taus = controller.start(), list[int]()

@@ -25,12 +25,12 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     taus: tuple[AtLeastOne, ...] = TAUS
     """Local steps per round (tau) that a controller chooses from, in rising order. `drlctl evaluate` also runs each of them unchanged."""
-    num_recordings: Annotated[int, msgspec.Meta(ge=1, le=100)] = 2
-    """Training runs that `drlctl profile` records for the convergence model. Tau changes every round. One more such run validates it."""
+    num_recordings: Annotated[int, msgspec.Meta(ge=1, le=100)] = 8
+    """Runs with changing taus to which `drlctl profile` fits the convergence model. They are recorded without emulation."""
     held_out_tau: AtLeastOne = 10
-    """Tau of a further run, in which it does not change. It validates the convergence model too."""
+    """Tau of a run on the scenario's nodes that validates the convergence model. A second such run has changing taus."""
     record_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 40.0
-    """Length of each recorded run."""
+    """Length of these two runs, which also give the times of a round. The other runs take at most as long."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

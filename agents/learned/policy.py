@@ -67,6 +67,17 @@ class BundlePolicy:
             raise NoDecision("a request has no reachable candidate, or a score that is not finite")
         return logits.argmax(axis=1)
 
+    def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
+        """The taus with the highest scores, [N].  Raises NoDecision without a tau network, or if a score is not finite."""
+        features = self._encoder.encode(raw)
+        if self._tau_network is None or features.taus is None or features.tau_mask is None:
+            raise NoDecision("the bundle was trained without a training job, so it decides no tau")
+        logits = self._tau_network.logits_batch(features.state, features.taus, features.tau_mask)
+        if not np.isfinite(logits).all():
+            raise NoDecision("a score of the tau network is not finite")
+        taus: NDArray[np.int64] = np.array(self._taus)[logits.argmax(axis=1)]
+        return taus
+
     def _best_tau(self, features: Features, observation: Observation) -> int:
         assert self._tau_network is not None
         assert features.taus is not None

@@ -51,10 +51,10 @@ class ExploringDQN(DQN):
         return actions, actions
 
 
-def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int) -> PPO:
+def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kind: type[PPO] = PPO) -> PPO:
     """An untrained PPO agent, whose deterministic actions have the least prior cost."""
     scoring = ScoringConfig(network=config.network, kappa=config.kappa, prior_index=prior_index)
-    return PPO(
+    return kind(
         CandidateScoringPolicy,
         env,
         learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),

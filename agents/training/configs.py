@@ -51,8 +51,8 @@ class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     max_grad_norm: Positive = 1.0
 
 
-TAU_CONFIG = PPOConfig(kappa=5.0, gamma=0.999, gae_lambda=0.98, n_steps=128, n_epochs=4, reward_scale=0.2, entropy_coefficient=0.003)
-"""For the policy that decides a training job's tau.  Its horizon is long because a tau takes effect many requests later."""
+TAU_CONFIG = PPOConfig(kappa=5.0, learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
+"""For the policy that decides a training job's tau (agents/training/tau_ppo.py), which needs no horizon, discount or scale."""
 
 
 class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

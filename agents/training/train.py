@@ -24,10 +24,11 @@ from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, Net
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, network_chooser
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
+from drlctl.agents.training.tau_ppo import TauPPO
 from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
-from drlctl.agents.wrappers.tau_env import TauEnv, check_groups
+from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import catalogued, decisions_digest
 from drlctl.envs.cost.model import CostModel
@@ -45,6 +46,10 @@ __all__ = ["CurvePoint", "TrainResult", "train"]
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
+TAU_STEPS_FACTOR = 4
+"""Simulated requests for learning tau, for each of the policy for requests: a round has many requests.  1 in the event-driven simulator."""
+NUM_TAU_GROUPS = 16
+"""Most episodes that run together while tau is learned."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
 
 
@@ -97,11 +102,10 @@ def train(
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
-    In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first half of the steps
-    trains the policy for requests at this tau.  The second half trains the policy for tau by PPO (agents/wrappers/tau_env.py), starting
-    from it.
+    In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The steps train the
+    policy for requests at this tau.  Then PPO trains the policy for tau (agents/training/tau_ppo.py), on TAU_STEPS_FACTOR times as many.
 
-    Raises InvalidConfig when there is a training job and `num_envs` is not a multiple of GROUP_SIZE, InvalidProfile when the profile
+    Raises InvalidProfile when the profile
     does not match the scenario, InvalidInput when a run is resumed with other arguments or from a damaged checkpoint, InvalidBundle when
     it is for another catalogue or `start` for other features, and OSError when writing fails.
     """
@@ -110,8 +114,6 @@ def train(
     settings = config or config_of(algo, scenario.training.settings)
     chosen = decisions or catalogued(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
-    if scenario.job is not None:
-        check_groups(num_envs)
     num_held_out = num_held_out or (NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
     held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
     scenario = held_out.scenario
@@ -126,9 +128,10 @@ def train(
     agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed, start)
     job = cost_model.job
     untrained = untrained_taus(cost_model, seed) if job is not None else None
-    manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps), scores, untrained)
+    tau_steps = 0 if job is None else timesteps * (1 if event_driven_features(scenario) else TAU_STEPS_FACTOR)
+    manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
     folder = TrainingFolder(out_dir)
-    requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps if job is None else timesteps // 2)
+    requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps)
     eval_callback = EvalCallback(
         held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
     )
@@ -143,9 +146,13 @@ def train(
     if job is not None:
         best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
-        eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, timesteps - requests.num_steps, TAUS_NAME, requests.num_steps))
-        tau_env = scaled(TauEnv(ShapedRewards(env), network_chooser(best.network())), TAU_CONFIG.reward_scale)
-        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed), eval_callback, folder if resume else None, logger)
+        eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, timesteps))
+        num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
+        runs = OffloadVectorEnv(
+            scenario, profile, num_runs, decisions=chosen, expected_error=True, pool_size=1, varied_share=scenario.training.varied_share
+        )
+        tau_env = SB3VecEnv(TauEnv(runs, network_chooser(best.network())))
+        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed, TauPPO), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds

@@ -11,13 +11,14 @@ from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import simulator_class
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 Chooser = Callable[[Features], NDArray[Any]]
@@ -69,17 +70,23 @@ class HeldOut:
         """
         return self._run(lambda raw: choose(self._encoder.encode(raw)), with_job)
 
-    def costs_of(self, policy: BatchPolicy, *, with_job: bool = True) -> NDArray[np.float64]:
+    def costs_of(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
         """The same for a policy whose decisions are among those of the simulator.
 
-        A training job keeps its first tau.  Raises InvalidDecision for other decisions.
+        Without `tau`, a training job keeps its first tau.  Raises InvalidDecision for other decisions.
         """
         actions = np.array([self.cost_model.find(decision) for decision in policy.decisions])
         policy.reset(0)
-        return self._run(lambda raw: actions[policy.choose(raw)], with_job)
+        spec, rule = tau or (None, None)
+        if rule is None:
+            return self._run(lambda raw: actions[policy.choose(raw)], with_job, spec)
+        rule.reset(0)
+        job = self.cost_model.job
+        assert job is not None, "a rule for tau needs a training job"
+        return self._run(lambda raw: np.stack([actions[policy.choose(raw)], job.rows_of(rule.choose_taus(raw))], axis=1), with_job, spec)
 
-    def _run(self, act: Callable[[RawState], NDArray[Any]], with_job: bool) -> NDArray[np.float64]:
-        raw = self._sim.reset(self._seeds)
+    def _run(self, act: Callable[[RawState], NDArray[Any]], with_job: bool, tau: TauSpec | None = None) -> NDArray[np.float64]:
+        raw = self._sim.reset(self._seeds, tau)
         total: NDArray[np.float64] = np.zeros(len(self._seeds))
         for _ in range(self._sim.num_requests):
             step = self._sim.step(*split_actions(act(raw)))

@@ -1,11 +1,8 @@
 """The vector environment that trains the policy for a training job's tau, its local steps per round.
 
-A trained policy decides the requests.  A tau takes effect after whole rounds, and until then the cost of the requests depends more on
-arrivals and links than on tau.  To reduce this noise, environments form groups that all run the same episode.  The reward of each is
-its own minus the mean of the others' rewards in the same step.  This baseline does not depend on the environment's own action, so
-the expected gradient stays the same.
-Sources: after Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019 (leave-one-out baseline);
-Glasserman, Yao, Management Science 1992 (common random numbers).
+A trained policy decides the requests.  Environments form groups that all run the same episode, with the same arrivals and links, so that
+their rewards differ only by their taus (agents/training/tau_ppo.py).
+Source: Glasserman, Yao, "Some guidelines and guarantees for common random numbers", Management Science 1992.
 """
 
 from __future__ import annotations
@@ -18,9 +15,11 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.tuning.held_out import Chooser
-from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards, VectorStep
+from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.features.encoder import Features
+from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import FeatureDict
+from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig
 
 GROUP_SIZE = 8
@@ -30,13 +29,14 @@ _SALT = 0x7A5
 class TauEnv(OffloadWrapper):
     """Wraps environments with a training job.  An action is an index into the job's `taus`, and `choose` decides the requests.
 
-    When no tau is to be decided, the mask allows only one action.  Raises InvalidConfig as `check_groups`.
+    When no tau is to be decided, the mask allows only one action.  Call `reset` before each episode.
+    Raises InvalidConfig unless the number of environments is a multiple of GROUP_SIZE.
     """
 
-    def __init__(self, env: ShapedRewards, choose: Chooser) -> None:
+    def __init__(self, env: OffloadVectorEnv, choose: Chooser) -> None:
         super().__init__(env)
-        self._rng = np.random.default_rng()
-        check_groups(self.num_envs)
+        if self.num_envs % GROUP_SIZE:
+            raise InvalidConfig(f"tau is learned in groups of {GROUP_SIZE} environments, expected a multiple of it, got {self.num_envs}")
         space = env.single_observation_space
         actions = env.single_action_space
         assert isinstance(space, spaces.Dict)
@@ -45,7 +45,15 @@ class TauEnv(OffloadWrapper):
         self.single_action_space = spaces.Discrete(int(actions.nvec[1]))
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
+        self._offload = env
         self._choose = choose
+        self._rng = np.random.default_rng()
+
+    def job_row(self, name: str) -> NDArray[Any]:
+        """[N] a number of the devices' present view of the job, by its name in JOB_ROWS."""
+        assert self._offload.raw.job is not None
+        row: NDArray[Any] = self._offload.raw.job[JOB_ROW[name]]
+        return row
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
@@ -57,28 +65,10 @@ class TauEnv(OffloadWrapper):
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and apply the chosen values of tau."""
-        decisions = self._choose(self._features)
-        chosen = np.stack([decisions if decisions.ndim == 1 else decisions[:, 0], actions], axis=1)
-        features, rewards, terminated, truncated, infos = super().step(chosen)
+        features, rewards, terminated, truncated, infos = super().step(np.stack([self._choose(self._features), actions], axis=1))
         infos.pop("final_obs", None)  # it has other features
-        tau_features = self.reset()[0] if terminated.any() else self._tau_features(features)
-        return tau_features, leave_one_out_rewards(rewards), terminated, truncated, infos
+        return self._tau_features(features), rewards, terminated, truncated, infos
 
     def _tau_features(self, features: FeatureDict) -> FeatureDict:
         self._features = Features(**features)
         return {"state": features["state"], "candidates": features["taus"], "mask": features["tau_mask"]}
-
-
-def check_groups(num_envs: int) -> None:
-    """Raise InvalidConfig unless `num_envs` is a multiple of GROUP_SIZE."""
-    if num_envs % GROUP_SIZE:
-        raise InvalidConfig(
-            f"tau is learned in groups of {GROUP_SIZE} environments, got {num_envs}; set num_envs to a multiple of {GROUP_SIZE}"
-        )
-
-
-def leave_one_out_rewards(rewards: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Each reward minus the mean of the others in its group, [N]."""
-    groups = rewards.reshape(-1, GROUP_SIZE)
-    result: NDArray[np.float64] = ((groups - groups.mean(axis=1, keepdims=True)) * GROUP_SIZE / (GROUP_SIZE - 1)).ravel()
-    return result

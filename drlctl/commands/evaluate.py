@@ -61,8 +61,9 @@ def command(
         typer.Option(
             "--policy",
             help="Policy to run: a heuristic, `learned`, or your own as module:Class or FILE.py:Class; may be repeated."
-            " Beside a training job also with a rule for tau, like 'greedy, tau 5' or 'greedy, adaptive tau'"
-            " [default: eight live ones, with --simulated nearly all; beside a job, greedy with every rule].",
+            " Beside a training job also with a rule for tau, like 'greedy, tau 5'; the rules 'best fixed tau', 'adaptive tau',"
+            " 'decreasing tau' and 'threshold tau' are tuned in the simulator"
+            " [default: eight live ones, with --simulated nearly all; beside a job, queue-price with these four].",
             autocompletion=complete_policy,
         ),
     ] = None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 import msgspec
+import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidProfile
@@ -40,6 +41,10 @@ class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
         """Index of the first round's tau: the only valid tau action while no tau is due."""
         return self.taus.index(self.tau)
 
+    def rows_of(self, taus: np.ndarray) -> np.ndarray:
+        """The tau actions that choose these values, each of which is one of `taus`."""
+        return np.searchsorted(self.taus, taus)
+
 
 class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     """The durations of one client's rounds, and the convergence of all clients together."""
@@ -51,7 +56,7 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     down_bytes: float
     """Size of the global weights on the wire."""
     aggregation_s: float
-    """Time from the update's arrival at the edge until the next weights leave it.  It includes waiting for the other clients."""
+    """Time from the arrival of a round's last update at the edge until the next weights leave it."""
     num_clients: int
     learning_rate: float
     tau: int
@@ -63,7 +68,7 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def traits(self) -> JobTraits:
         """The constants that a controller needs."""
-        initial_loss = float(self.convergence.loss(self.convergence.start(1))[0])
+        initial_loss = float(self.convergence.initial_loss)
         step_s = float(self.step_s)  # JSON writes an int differently, which would change digests
         up_bytes = float(self.up_bytes)
         return JobTraits(taus=self.taus, tau=self.tau, step_s=step_s, up_bytes=up_bytes, initial_loss=initial_loss)
@@ -78,7 +83,7 @@ def training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
         return None
     again = f"measure it with `drlctl profile {scenario.name}`"
     measured = profile.job
-    if measured is None:
+    if measured is None or measured.loss_model is None:
         raise InvalidProfile(f"scenario {scenario.name!r} has a training job, and the profile has no measurements of one; {again}")
     if measured.digest != job_digest(scenario.fit):
         raise InvalidProfile(f"the profile was measured with another training job than that of scenario {scenario.name!r}; {again}")
@@ -91,5 +96,5 @@ def training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
         learning_rate=scenario.fit.local.learning_rate,
         tau=scenario.fit.tau.tau,
         taus=scenario.job.taus,
-        convergence=measured.convergence,
+        convergence=measured.loss_model,
     )

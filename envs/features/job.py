@@ -1,7 +1,7 @@
 """Features of the training job beside the requests: further state features, and one candidate for each tau.
 
-If no round has begun since the last tau was chosen, no tau is due.  The mask then allows only the tau of the first round.  Its
-probability is 1, so the policy learns nothing from this step.
+A tau is due when a round has begun, and again when the last one is a second old.  At other requests the mask allows only the tau of the
+first round, and the action has no effect.
 
 `prior_cost` has the index of a decision's prior cost, because the same network scores decisions and taus.  So an untrained policy
 prefers the tau of the first round.  T is the workload's deadline.

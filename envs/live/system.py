@@ -149,10 +149,20 @@ class LiveSystem:
         episode = LiveEpisode(self.scenario, seed, self._number, len(self._examples.labels), waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
+            self._restart_other_clients(self.job, seed)
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
         return self.wait() if controller is None else SystemStep(observation=None, outcomes=())
+
+    def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
+        """Give the job's other clients the uplinks of this seed, so that all policies have the same ones."""
+        for place in job.places.values():
+            if place.client > 0:
+                with Session(self._context, place.address) as device:
+                    device.send(StartEpisode(seed=seed, starts_in_s=PREPARE_S, is_guest=True))
+                    if device.receive(ANSWER_S) is None:
+                        raise SystemFailure(f"the training job's client at {place.address} did not start the episode in {ANSWER_S:g} s")
 
     def _drain(self) -> None:
         """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""

@@ -13,7 +13,7 @@ import numpy as np
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.system import JobReport
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.training.profile.convergence import ConvergenceState
+from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
 
 OVER = 0
@@ -50,8 +50,8 @@ class JobRounds:
         """Aggregated rounds, and the local steps of each client in them."""
         self.began_s = np.zeros(num_envs)
         """Start of the present round: the last aggregation."""
-        self.progress = job.convergence.start(num_envs)
-        self.loss = job.convergence.loss(self.progress)
+        self._runs = job.convergence.start(num_envs)
+        self.loss = self._runs.loss
         """Loss of the global weights."""
         self.initial_loss = self.loss.copy()
         self._reported_loss = self.loss.copy()
@@ -68,38 +68,24 @@ class JobRounds:
         return work_s
 
     def aggregate(self, envs: np.ndarray, at_s: np.ndarray) -> np.ndarray:
-        """End the rounds of these environments at `at_s` [n], and begin the next ones.  Returns the client drift [n], 0..1.
-
-        If the weights diverged, the next round begins with the weights of this one.
-        """
-        job = self.job
-        model = self.job.convergence
-        before = ConvergenceState(self.progress.mean[:, envs], self.progress.variance[:, envs])
-        drift: np.ndarray = np.clip(np.nan_to_num(model.drift(before, self.tau_now[envs], job.learning_rate)), 0.0, 1.0)
-        after = model.step(before, self.tau_now[envs], job.learning_rate, job.num_clients)
-        loss = model.loss(after)
-        finite = np.isfinite(loss)
-        kept = envs[finite]
-        self.progress.mean[:, kept] = after.mean[:, finite]
-        self.progress.variance[:, kept] = after.variance[:, finite]
-        self.loss[kept] = loss[finite]
+        """End the rounds of these environments at `at_s` [n], and begin the next ones.  Returns the client drift [n], 0..1."""
+        drift, surfaces = self._runs.advance(envs, self.tau_now[envs], compare=self._adaptive is not None)
         self.num_rounds[envs] += 1
         self.num_steps[envs] += self.tau_now[envs]
         if self._adaptive is not None:
-            self._adapt(self._adaptive, envs, before, at_s - self.began_s[envs])
+            self._adapt(self._adaptive, envs, surfaces, at_s - self.began_s[envs])
         self.tau_now[envs] = np.maximum(self._tau[envs], 1)
         self.began_s[envs] = at_s
         return drift
 
-    def _adapt(self, rule: AdaptiveTau, envs: np.ndarray, before: ConvergenceState, lasted_s: np.ndarray) -> None:
-        """Set the next taus from the rounds that began at `before` and took `lasted_s`."""
+    def _adapt(self, rule: AdaptiveTau, envs: np.ndarray, surfaces: list[LossSurface | None], lasted_s: np.ndarray) -> None:
+        """Set the next taus from the rounds that gave these estimates and took `lasted_s`."""
         job = self.job
         for column, env in enumerate(envs.tolist()):
             tau = int(self.tau_now[env])
             spent_s = float(lasted_s[column])
-            surface = job.convergence.surface(before.column(column), tau, job.learning_rate)
             aggregation_s = max(spent_s - tau * job.step_s, 1e-3)
-            report = RoundReport(step_cost=job.step_s, aggregation_cost=aggregation_s, spent=spent_s, surface=surface)
+            report = RoundReport(step_cost=job.step_s, aggregation_cost=aggregation_s, spent=spent_s, surface=surfaces[column])
             state = self._states[env] = rule.next(self._states[env], report)
             self._tau[env] = OVER if state.finished else state.tau
 

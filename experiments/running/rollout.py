@@ -10,7 +10,8 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from drlctl.agents.policy import LearningPolicy, NoDecision, Policy
+from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import JobReport, SharedSystem, System, SystemStep, TrainingSystem
 from drlctl.runtime.errors import InvalidInput, SystemFailure
@@ -26,11 +27,13 @@ class RemotePolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WithTau(msgspec.Struct, frozen=True, kw_only=True):
-    """A policy with a fixed rule for tau of the training job; taus that the policy decides are ignored."""
+    """A policy with a rule for tau of the training job.  Taus that the policy decides count only if `tau` is "decided" and `rule` None."""
 
     name: str
     policy: Policy | RemotePolicy
     tau: TauSpec
+    rule: TauRule | None = None
+    """It decides the taus.  The policy must then be in this process."""
 
 
 EvaluatedPolicy = Policy | RemotePolicy | WithTau
@@ -90,6 +93,9 @@ def run_episode(
     """
     tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
+    rule = policy.rule if isinstance(policy, WithTau) else None
+    if rule is not None:
+        rule.reset(seed)
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
     step: SystemStep | None = _reset(system, decider, seed, fallback, tau)
@@ -102,6 +108,8 @@ def run_episode(
             count(len(outcomes))
         if step.observation is not None:
             choice = _choose(decider, fallback, step.observation)
+            if rule is not None:
+                choice = _with_tau(choice, rule)
             choices[choice.observation.request_id] = choice
             step = system.execute(choice.decision)
         elif isinstance(decider, RemotePolicy) and step.outcomes and len(outcomes) != num_requests:
@@ -174,6 +182,14 @@ def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
         if outcome.request_id in outcomes:
             raise SystemFailure(f"request {outcome.request_id} ended twice")
         outcomes[outcome.request_id] = outcome
+
+
+def _with_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
+    job = choice.observation.job
+    if job is None or not job.tau_due:
+        return choice
+    tau = int(rule.choose_taus(RawState.from_observation(choice.observation))[0])
+    return msgspec.structs.replace(choice, decision=msgspec.structs.replace(choice.decision, tau=tau))
 
 
 def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation: Observation) -> TimedDecision:

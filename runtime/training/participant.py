@@ -124,7 +124,7 @@ class Participant:
         if self._start is None or self._start.job.tau.rule != "decided":
             return []
         if isinstance(self._role, FederatedClient):
-            self._role.job_view.decide()
+            self._role.job_view.decide(at_s)
         message: Message = SetTau(job=self.job, tau=tau)
         return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
 

@@ -27,5 +27,5 @@ def measured(job: TrainingJob, fit: FitJob) -> JobProfile:
     """A profile's entry for this job."""
     return JobProfile(
         digest=job_digest(fit), step_s=job.step_s, up_bytes=job.up_bytes, down_bytes=job.down_bytes,
-        aggregation_s=job.aggregation_s, convergence=job.convergence,
+        aggregation_s=job.aggregation_s, loss_model=job.convergence,
     )  # fmt: skip

@@ -21,7 +21,7 @@ from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
-from drlctl.experiments.running.rollout import RemotePolicy
+from drlctl.experiments.running.rollout import RemotePolicy, WithTau
 from drlctl.experiments.studies.policies.comparison import Matchup
 from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
 from drlctl.runtime.artifacts.examples import load_sample
@@ -32,7 +32,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.serving.controller.served import served_bundle
 from drlctl.system.cluster import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.own_policies import import_policies
-from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, with_tau_rules
+from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, tau_rules, with_tau_rules
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
@@ -64,8 +64,9 @@ def live_matchup(
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
     fallback = QueuePrice(catalogue)
-    best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None else None
+    best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None and scenario.job is None else None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
+    rules = tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
         cost_model = stack.enter_context(cost_model_file(catalogue))
         if bundle is not None:
@@ -74,15 +75,17 @@ def live_matchup(
         if bundle_path is not None and nodes is None:
             daemon = stack.enter_context(served_bundle(bundle_path))
             live[LEARNED] = RemotePolicy(name=LEARNED, endpoint=str(daemon.ready["address"]))
+        in_process = with_tau_rules(names, simulated, rules, learned)
+        observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
         yield Matchup(
             scenario=scenario,
-            policies=with_tau_rules(names, live, scenario, learned),
+            policies=with_tau_rules(names, live, rules, learned) | observing,  # a daemon shows no observations to a rule for tau
             make_system=lambda: (
                 nodes.system(scenario, profile, SPLIT)
                 if nodes is not None
                 else launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
             ),
-            simulated_policies=with_tau_rules(names, simulated, scenario, learned),
+            simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
             fallback=fallback,
             best_heuristic=best,

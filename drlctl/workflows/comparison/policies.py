@@ -1,10 +1,15 @@
 """The policies of an evaluation by name.  Beside a training job a name can have a rule for tau, the local steps per round.
 
-greedy                decides the requests; the job keeps its first tau
-greedy, tau 5         the same, with 5 local steps per round
-greedy, adaptive tau  the same, with adaptive tau (Wang et al., JSAC 2019)
-learned               decides requests and tau
-learned, tau 5        decides requests only; the difference to `learned` is the value of its taus
+greedy                  decides the requests; the job keeps its first tau
+greedy, tau 5           the same, with 5 local steps per round
+greedy, best fixed tau  the same, with the best of the job's taus
+greedy, adaptive tau    the same, with adaptive tau (Wang et al., JSAC 2019)
+greedy, decreasing tau  the same, with AdaComm (Wang and Joshi, MLSys 2019)
+greedy, threshold tau   the same, with a tau for each side of a threshold on the link and one on the load
+learned                 decides requests and tau
+learned, tau 5          decides requests only; the difference to `learned` is the value of its taus
+
+The four rules without a number are tuned in the simulator (agents/tuning/tau_rules.py).
 """
 
 from __future__ import annotations
@@ -14,32 +19,36 @@ from pathlib import Path
 from typing import TypeVar
 
 from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.policy import Policy
 from drlctl.agents.tuning.rules import TUNED
-from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
+from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
+from drlctl.console.output import note
+from drlctl.envs.job_config import decided_tau, fixed_tau
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.running.rollout import RemotePolicy, WithTau
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.messages import TauSpec
+from drlctl.runtime.profiling.profile import Profile
 
 LEARNED = "learned"
 """Name of the bundle's policy."""
-ADAPTIVE = "adaptive tau"
+BESIDE_A_JOB = tuple(f"queue-price, {rule}" for rule in TUNED_TAUS)
+"""The policies of a comparison beside a training job.  The first is the usual reference."""
 BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neurosurgeon", "queue-price-tuned", "random")
 """The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
 Decider = TypeVar("Decider", Policy, RemotePolicy, Policy | RemotePolicy)
 
 
 def default_names(scenario: Scenario) -> tuple[str, ...]:
-    """The policies that are compared by default: BY_DEFAULT, or beside a training job greedy with every rule for tau."""
-    rules = tau_rules(scenario)
-    return tuple(f"greedy, {rule}" for rule in rules) if rules else BY_DEFAULT
+    """The policies that are compared by default: BY_DEFAULT, or BESIDE_A_JOB."""
+    return BY_DEFAULT if scenario.job is None else BESIDE_A_JOB
 
 
 def default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
     """The policies that are simulated by default: all that are fast, or beside a training job those of a live comparison."""
-    return default_names(scenario) if tau_rules(scenario) else tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
+    return BESIDE_A_JOB if scenario.job is not None else tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
 
 
 def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
@@ -54,16 +63,25 @@ def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: 
     return chosen
 
 
-def tau_rules(scenario: Scenario) -> dict[str, TauSpec]:
-    """Name -> rule for tau; empty for a scenario without a job."""
-    if scenario.job is None:
-        return {}
-    return {f"tau {tau}": fixed_tau(scenario.fit, tau) for tau in scenario.job.taus} | {ADAPTIVE: adaptive_tau(scenario.fit)}
+def tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -> dict[str, TauControl]:
+    """Name -> rule for tau: the fixed ones, and those in the policies' `names` that need tuning, whose constants it prints."""
+    rules = _fixed_taus(scenario)
+    wanted = {name.partition(", ")[2] for name in names}
+    if wanted & TUNED_TAUS.keys():
+        tuner = TauTuner(scenario, profile)
+        for name in filter(wanted.__contains__, TUNED_TAUS):
+            rules[name] = TUNED_TAUS[name](tuner)
+            note(f"{name}, tuned on other episodes: {rules[name]}")
+    return rules
+
+
+def _fixed_taus(scenario: Scenario) -> dict[str, TauControl]:
+    return {f"tau {tau}": TauControl(fixed_tau(scenario.fit, tau)) for tau in (scenario.job.taus if scenario.job is not None else ())}
 
 
 def policies_without_rules(names: Sequence[str], scenario: Scenario, known: Sequence[str]) -> set[str]:
     """The policies in `names`, without their rules for tau.  Raises InvalidInput for an unknown policy or rule."""
-    rules = tau_rules(scenario)
+    rules = [*_fixed_taus(scenario), *TUNED_TAUS] if scenario.job is not None else []
     for name in names:
         policy, _, rule = name.partition(", ")
         if policy not in known or (rule and rule not in rules):
@@ -91,15 +109,16 @@ def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
 
 
 def with_tau_rules(
-    names: Sequence[str], deciders: Mapping[str, Decider], scenario: Scenario, learned: TauSpec | None = None
+    names: Sequence[str], deciders: Mapping[str, Decider], rules: Mapping[str, TauControl], learned: TauSpec | None = None
 ) -> dict[str, Decider | WithTau]:
-    """The policies of these names, after `policies_without_rules` has checked them.  `learned`: the result of `learned_rule`."""
-    rules = tau_rules(scenario)
-    if learned is not None:
-        rules[LEARNED] = learned
+    """The policies of these names, after `policies_without_rules` has checked them.
+
+    `rules`: the result of `tau_rules`.  `learned`: that of `learned_rule`.
+    """
+    known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
     policies = dict[str, Decider | WithTau]()
     for name in names:
         policy, _, rule = name.partition(", ")
-        tau = rules.get(rule or policy)
-        policies[name] = WithTau(name=name, policy=deciders[policy], tau=tau) if tau is not None else deciders[policy]
+        tau = known.get(rule or policy)
+        policies[name] = WithTau(name=name, policy=deciders[policy], tau=tau.spec, rule=tau.rule) if tau is not None else deciders[policy]
     return policies

@@ -31,15 +31,17 @@ from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
 from drlctl.workflows.comparison.own_policies import checked
 from drlctl.workflows.comparison.policies import (
+    BESIDE_A_JOB,
     LEARNED,
     default_simulated_names,
     learned_rule,
     reference_policy,
+    tau_rules,
     with_tau_rules,
 )
 from drlctl.workflows.spread import Part, spread
 
-REFERENCES = ("queue-price-tuned", "greedy")
+REFERENCES = ("queue-price-tuned", "greedy", BESIDE_A_JOB[0])
 """The best rules, with which the others are compared."""
 EPISODES_PER_PART = 50
 """Number of episodes that a worker of a Ray cluster simulates together."""
@@ -184,10 +186,11 @@ def policies_of(part: SimulatedPart, decisions: CostModel) -> dict[str, list[Eva
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
     names = [name for name in part.names if name.partition(", ")[0] in made]
-    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(names, made, scenario).items()}
+    rules = tau_rules(part.names, scenario, part.profile)
+    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(names, made, rules).items()}
     for label, (name, trainings) in _of_bundles(part).items():
         policies[label] = [
-            with_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, scenario, learned_rule(bundle, scenario))[name] for bundle in trainings
+            with_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, rules, learned_rule(bundle, scenario))[name] for bundle in trainings
         ]
     return policies
 

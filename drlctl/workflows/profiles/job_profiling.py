@@ -1,16 +1,26 @@
-"""Profile the training job of a scenario: record live rounds without requests, and fit the convergence model to them."""
+"""Profile the training job of a scenario: record live rounds without requests, and fit the convergence model to them.
+
+The scenario's nodes give the times of a round, and two runs that validate the model.  The model needs many more rounds, and the loss does
+not depend on their times.  So those are recorded on nodes without emulation, which are much faster.
+"""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
-from drlctl.envs.job_config import JobConfig, decided_tau, fixed_tau
+from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.variation import link_in_force
+from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.progress import Progress
@@ -23,33 +33,68 @@ from drlctl.runtime.transport.tcp_model import sent_at_s
 _SEEDS, _STARTS_S = range(8), tuple(range(0, 60, 5))
 """Seeds of rate traces, and start times in them, over which the time of a transfer is averaged."""
 
-MIN_ROUNDS, MAX_STRETCH = 20, 3.0
-"""A recording has at least `MIN_ROUNDS` rounds, more than the model has parameters; for that it may take `MAX_STRETCH` times as long."""
+MIN_ROUNDS, MAX_STRETCH = 5, 3.0
+"""A recording has at least `MIN_ROUNDS` rounds; for that it may take `MAX_STRETCH` times `job.record_s`."""
+EPISODES_COVERED = 2.0
+"""A fitted run has the rounds of so many mean episodes, because episodes differ in length."""
+PHIS = (1e-4, 1e-6)
+"""Of the fitted runs with adaptive tau.  Only there do clients estimate the loss surface.  The two give small and large taus."""
 
 
-def profile_job_live(scenario: Scenario, nodes: RunningNodes, uplink: LinkProfile, progress: Progress) -> JobProfile | None:
-    """Record rounds of the job on the scenario's running nodes and fit the model to them; None for a scenario without a job.
+class _Run(NamedTuple):
+    name: str
+    rule: TauSpec
+    taus: Sequence[int] = ()
+    """They are set in turn, each for the same share of the run."""
 
+
+def profile_job_live(
+    scenario: Scenario,
+    nodes: RunningNodes,
+    start_fast_nodes: Callable[[], AbstractContextManager[RunningNodes]],
+    wan: LinkProfile,
+    progress: Progress,
+) -> JobProfile | None:
+    """Record rounds of the job and fit the model to them; None for a scenario without a job.
+
+    `nodes` are the scenario's, and `start_fast_nodes` starts as many without emulation.
     Raises InvalidInput if there are no rounds after `MAX_STRETCH` times `job.record_s`, SystemFailure if the job fails.
     """
-    job = live_job(scenario, nodes)
-    if job is None:
+    config = scenario.job
+    if config is None:
         return None
-    from drlctl.runtime.training.profile.job_profiler import profile_job  # imports scipy.optimize, which takes a second
+    from drlctl.runtime.training.profile.job_profiler import profile_job, step_s_of  # imports scipy.optimize, which takes a second
 
-    with job:
-        fitted, for_evaluation = _record(scenario, job, progress)
-    link = link_in_force(scenario.topology.uplink, uplink)
+    fit = scenario.fit
+    rng = np.random.default_rng(fit.seed)
+    orders: list[list[int]] = [rng.permutation(config.taus).tolist() for _ in range(config.num_recordings + 1)]
+    first, *changing = (_Run("changing taus", decided_tau(fit, order[0]), order) for order in orders)
+    constant = _Run(f"tau {config.held_out_tau}", fixed_tau(fit, config.held_out_tau))
+    held_out = _record(scenario, nodes, [first, constant], lambda _: 0.0, progress)
 
-    def links_s(up_bytes: float, down_bytes: float) -> float:
-        return mean_transfer_s(link.rate, "up", up_bytes) + mean_transfer_s(link.down_rate, "down", down_bytes) + 2 * link.delay_s
+    timed = [record for recording in held_out for record in recording.rounds]
+    step_s = step_s_of(timed)
+    transfer_s = float(np.median([record.transfer_s for record in timed]))
+    covered_s = EPISODES_COVERED * scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
+    adaptive = [
+        _Run("adaptive tau", msgspec.structs.replace(adaptive_tau(fit), phi=phi, budget_s=MAX_STRETCH * config.record_s)) for phi in PHIS
+    ]
+    with start_fast_nodes() as fast:
+        fitted = _record(scenario, fast, [*changing, *adaptive], lambda record: (record.tau * step_s + transfer_s) / covered_s, progress)
+    link = link_in_force(scenario.topology.wan, wan)
 
-    return profile_job(scenario.fit, fitted, for_evaluation, links_s)
+    def wan_s(up_bytes: float, down_bytes: float) -> float:
+        if scenario.fit.root == "edge":
+            return 0.0
+        to_all_s = mean_transfer_s(link.down_rate, "down", scenario.fit.data.num_clients * down_bytes)
+        return mean_transfer_s(link.rate, "up", up_bytes) + to_all_s + 2 * link.delay_s
+
+    return profile_job(scenario.fit, fitted, held_out, wan_s)
 
 
 def mean_transfer_s(rate: RateConfig, direction: str, num_bytes: float) -> float:
-    """Mean time of a transfer over an idle link, s."""
-    traces = [draw_rates(rate, seed, "uplink", direction, 0.0) for seed in _SEEDS]
+    """Mean time of a transfer over the idle wan, s."""
+    traces = [draw_rates(rate, seed, "wan", direction, 0.0) for seed in _SEEDS]
     times = [sent_at_s(trace, rates.tolist(), num_bytes, start_s) - start_s for trace, rates in traces for start_s in _STARTS_S]
     return float(np.mean(times))
 
@@ -58,40 +103,40 @@ def job_lines(measured: JobProfile) -> list[str]:
     """Lines of text about the measurements."""
     times = f"a local step {measured.step_s * 1e3:.1f} ms, {measured.up_bytes / 1e3:.0f} kB up"
     return [
-        f"training job beside the requests: {times}, {measured.aggregation_s * 1e3:.0f} ms per round for aggregation and the other clients",
-        *map(str, measured.errors),
+        f"training job beside the requests: {times}, {measured.aggregation_s * 1e3:.0f} ms per round for the wan and the aggregation",
+        *(str(error) for error in measured.errors if error.held_out),
     ]
 
 
-def _record(scenario: Scenario, job: LiveJob, progress: Progress) -> tuple[list[Recording], list[Recording]]:
-    """Recordings to fit the model to, and held-out ones: the last recording with random taus, and one with a constant tau."""
+def _record(
+    scenario: Scenario, nodes: RunningNodes, runs: Sequence[_Run], share_of: Callable[[RoundRecord], float], progress: Progress
+) -> list[Recording]:
+    """Record each run for `job.record_s`, or until the shares of its rounds add up to 1."""
+    job = live_job(scenario, nodes)
+    assert job is not None
     assert scenario.job is not None
-    config = scenario.job
-    fit = scenario.fit
-    rules = [*[decided_tau(fit, fit.tau.tau)] * (config.num_recordings + 1), fixed_tau(fit, config.held_out_tau)]
+    record_s = scenario.job.record_s
     recordings = []
-    for index, rule in enumerate(rules):
-        taus = "random taus" if rule.rule == "decided" else f"tau {rule.tau}"
-        progress(f"recording rounds with {taus} for {config.record_s:g} s", index / len(rules))
-        job.begin(index, rule)
-        _run_all(job, config, np.random.default_rng([fit.seed, index]) if rule.rule == "decided" else None)
-        records = job.records
-        initial_loss = job.report.initial_loss
-        job.end()
-        if not records:
-            raise InvalidInput(f"no round with {taus} ended within {config.record_s * MAX_STRETCH:g} s: increase record_s in [job]")
-        recordings.append(Recording(learning_rate=fit.local.learning_rate, initial_loss=initial_loss, rounds=tuple(records)))
-    return recordings[: config.num_recordings], recordings[config.num_recordings :]
+    with job:
+        for index, run in enumerate(runs):
+            progress(f"recording rounds with {run.name} for up to {record_s:g} s", index / len(runs))
+            job.begin(index, run.rule)
+            _follow(job, run.taus, record_s, share_of)
+            if not job.records:
+                raise InvalidInput(f"no round with {run.name} ended within {record_s * MAX_STRETCH:g} s: increase record_s in [job]")
+            recordings.append(Recording(initial_loss=job.report.initial_loss, rounds=job.records))
+    return recordings
 
 
-def _run_all(job: LiveJob, config: JobConfig, rng: np.random.Generator | None) -> None:
-    """Let the job run until the time is over and `MIN_ROUNDS` are done.  With `rng`, a random tau is set after every round."""
+def _follow(job: LiveJob, taus: Sequence[int], record_s: float, share_of: Callable[[RoundRecord], float]) -> None:
+    """Set the taus of a run until it is over and has `MIN_ROUNDS` rounds."""
     began_at_s = time.perf_counter()
-    while (lasted_s := time.perf_counter() - began_at_s) < config.record_s * MAX_STRETCH:
-        num_rounds = len(job.records)
-        if lasted_s >= config.record_s and num_rounds >= MIN_ROUNDS:
+    while (lasted_s := time.perf_counter() - began_at_s) < record_s * MAX_STRETCH:
+        records = job.records
+        share = max(lasted_s / record_s, sum(map(share_of, records)))
+        has_enough = len(records) >= MIN_ROUNDS
+        if share >= 1 and has_enough:
             return
-        until_s = config.record_s if num_rounds >= MIN_ROUNDS else config.record_s * MAX_STRETCH
-        job.wait(num_rounds + 1, until_s - lasted_s)
-        if rng is not None:
-            job.decide(int(rng.choice(config.taus)))
+        if taus:
+            job.decide(taus[int(share * len(taus)) % len(taus)])
+        job.wait(len(records) + 1, record_s * (1 if has_enough else MAX_STRETCH) - lasted_s)

@@ -144,8 +144,9 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
         profile, residuals = calibrate(measured, scenario, live)
         residuals = msgspec.structs.replace(residuals, host_energy=host.read(), gpu_energy=gpus.read())
     steal = max((share for share in (measured.host_steal, residuals.host_steal) if share is not None), default=None)
-    profile = msgspec.structs.replace(profile, job=profile_job_live(scenario, nodes, profile.uplink, progress))
-    return msgspec.structs.replace(profile, host_steal=steal), residuals
+    unemulated = msgspec.structs.replace(scenario, topology=Topology())
+    job = profile_job_live(scenario, nodes, lambda: started_nodes(unemulated), profile.wan, progress)
+    return msgspec.structs.replace(profile, job=job, host_steal=steal), residuals
 
 
 def _with_machines(profile: Profile, topology: Topology, full_reference_s: float) -> Profile:

@@ -74,7 +74,7 @@ class EpisodeBatch:
         self.worlds = self.worlds._replace(envs=pool.envs[links], rates=pool.rates, background_s=pool.background_s)
         self.worlds.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:
-            self.job.start(self.worlds.envs, self._arrival_s[-1], tau)
+            self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
         compiled_loop().start_all(self.worlds, self.job is not None)
         self.worlds = self._run(self.worlds, self.at_s)
 

@@ -13,6 +13,7 @@ import numpy as np
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.state import Direction, Environment, Hop, LocalSteps, TierWorkers, records
+from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import first_pings_s, time_zero_s
 from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import draw_background, draw_requests
@@ -44,6 +45,12 @@ class Pool:
         self.envs = records([self._before_start(each, seed) for each, seed in zip(scenarios, seeds, strict=True)])
         """[P] with their links."""
         self.rates = np.concatenate(self._rates)
+        self.other_clients = [
+            OtherClients(each.topology.uplink, setup.job.num_clients, seed, time_zero_s(each.topology))
+            for each, seed in zip(scenarios, seeds, strict=True)
+            if setup.job is not None
+        ]
+        """[P] with a training job."""
 
     def _before_start(self, scenario: Scenario, seed: int) -> Environment:
         topology = scenario.topology

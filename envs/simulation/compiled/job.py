@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.compiled.job_view import JobObserver
 from drlctl.envs.simulation.job_rounds import JobRounds
+from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.runtime.messages import TauSpec
 
 
@@ -19,18 +22,19 @@ class JobRun(JobRounds):
         self.observed = np.empty(0)
         """The result of the last `observe`."""
 
-    def start(self, envs: np.ndarray, last_s: np.ndarray, tau: TauSpec | None) -> None:
+    def start(self, envs: np.ndarray, last_s: np.ndarray, others: Sequence[OtherClients], tau: TauSpec | None) -> None:
         """Start the job in the records `envs` [N], with the weights on the device at time 0.  It ends at `last_s` [N].
 
         `tau` as for JobRounds.
         """
         self.restart(tau)
+        self._others = others
         steps = envs["steps"]
         steps["up_bytes"] = round(self.up_bytes)
         steps["down_bytes"] = round(self.job.down_bytes)
         steps["aggregation_s"] = self.job.aggregation_s
         steps["last_s"] = envs["zero_s"] + last_s
-        steps["work_s"] = self.work_s(np.arange(self.num_envs))
+        self._plan(steps, np.arange(self.num_envs), envs["zero_s"])
         self._job_view.start(self.tau_now, self.loss)
 
     def begin_next(self, envs: np.ndarray) -> None:
@@ -40,8 +44,14 @@ class JobRun(JobRounds):
         zero_s = envs["zero_s"][which]
         drift = self.aggregate(which, envs["now_s"][which] - zero_s)
         steps["is_aggregated"][which] = False
-        steps["work_s"][which] = self.work_s(which)
+        self._plan(steps, which, steps["lands_at_s"][which])
         self._job_view.begin(which, steps["lands_at_s"][which] - zero_s, self.tau_now[which], self.loss[which], drift)
+
+    def _plan(self, steps: np.ndarray, which: np.ndarray, lands_at_s: np.ndarray) -> None:
+        """Set the work of the rounds whose weights arrive at `lands_at_s` [n], and the arrival of the other clients' updates."""
+        steps["work_s"][which] = work_s = self.work_s(which)
+        sent = zip(which.tolist(), (lands_at_s + work_s).tolist(), strict=True)
+        steps["others_at_s"][which] = [self._others[env].last_arrival_s(self.up_bytes, at_s) for env, at_s in sent]
 
     def decide(self, taus: np.ndarray, which: np.ndarray, now_s: np.ndarray) -> None:
         """Apply the taus of decisions at `now_s` [N] in the environments `which`.  See `set_tau`."""

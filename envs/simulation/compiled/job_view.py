@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from drlctl.runtime.training.federated.job_view import TAU_VALID_S
+
 _NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT = range(7)
 
 
@@ -12,7 +14,7 @@ class JobObserver:
 
     def __init__(self, num_envs: int) -> None:
         self._present, self._before = np.zeros((2, 7, num_envs))
-        self._decided = np.zeros(num_envs)
+        self._decided, self._decided_at_s = np.zeros((2, num_envs))
 
     def start(self, tau: np.ndarray, loss: np.ndarray) -> None:
         """Begin the first round, whose weights are on the device at time 0; `tau` and `loss` [N]."""
@@ -50,12 +52,13 @@ class JobObserver:
                 known[_DROP],
                 known[_DRIFT],
                 outstanding_bytes,
-                (known[_NUM_ROUNDS] > self._decided).astype(np.float64),
+                ((known[_NUM_ROUNDS] > self._decided) | (now_s - self._decided_at_s >= TAU_VALID_S)).astype(np.float64),
             ]
         )
 
     def decided(self, now_s: np.ndarray, which: np.ndarray) -> None:
-        """Record that decisions at `now_s` set a tau, `which` bool [N].  No tau is due until the next round's weights arrive."""
+        """Record that decisions at `now_s` set a tau, `which` bool [N]."""
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present[_NUM_ROUNDS], self._before[_NUM_ROUNDS])
         np.copyto(self._decided, known, where=which)
+        np.copyto(self._decided_at_s, now_s, where=which)

@@ -1,6 +1,6 @@
 """The rounds of a training job on the device, as in envs/simulation/event_driven/job.py.
 
-    weights arrive --> tau local steps --> update on the uplink --> aggregation --> weights to the device
+    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients --> aggregation --> weights to the device
 
 Requests interrupt local steps, as on the nodes (runtime/training/worker.py), so local steps never delay requests on the device. The update
 waits on the uplink like any payload. The weights and the answers of requests do not delay each other. The job ends with the last arrival.
@@ -32,7 +32,7 @@ def on_steps_done(world: World) -> None:
         steps.transfer = hops.expect_ack(world, UPLINK, steps.up_bytes)
         arrives_at_s = hops.payload_arrives_at_s(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
         schedule(world, UPDATE_ACK, UPLINK, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
-        schedule(world, AGGREGATION, UPLINK, NO_REQUEST, arrives_at_s + steps.aggregation_s)
+        schedule(world, AGGREGATION, UPLINK, NO_REQUEST, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
 
 
 def on_aggregation(world: World) -> None:

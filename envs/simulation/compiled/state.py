@@ -223,6 +223,8 @@ class LocalSteps:
     is_aggregated: bool = False
     """Whether the loop waits for the caller to set `work_s`."""
     lands_at_s: float = 0.0
+    others_at_s: float = -math.inf
+    """When the edge has the updates of the other clients."""
 
 
 @dataclass(slots=True)

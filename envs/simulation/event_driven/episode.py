@@ -18,6 +18,7 @@ from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import simulated_nodes
+from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import BOOT_S, first_pings_s, time_zero_s
 from drlctl.envs.workload import background_work, draw_background
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
@@ -126,7 +127,8 @@ class EventEpisode:
         downlink = EmulatedLink(topology.uplink.down_rate, line_of(topology.uplink), "uplink", "down", topology.telemetry_period_s)
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
-        simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, self._zero_s, last_s)
+        others = OtherClients(topology.uplink, job.num_clients, seed, self._zero_s)
+        simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, others, self._zero_s, last_s)
         self._device.job = simulated
         self._client.device.interrupt = simulated.interrupt
         return simulated

@@ -1,6 +1,6 @@
 """The rounds of a training job beside the requests of one device, as events.
 
-    weights arrive --> tau local steps --> update on the uplink --> aggregation --> weights to the device
+    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients --> aggregation --> weights to the device
 
 The rules are those of the compiled simulator (envs/simulation/compiled/local_steps.py).
 """
@@ -14,6 +14,7 @@ import numpy as np
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.job_rounds import JobRounds
+from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.runtime.messages import JobView, Round, TauSpec
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -38,6 +39,7 @@ class SimulatedJob:
         connection: Connection,
         uplink: EmulatedLink,
         downlink: EmulatedLink,
+        others: OtherClients,
         start_s: float,
         last_s: float,
     ) -> None:
@@ -51,6 +53,8 @@ class SimulatedJob:
         self._connection = connection
         self._uplink = uplink
         self._downlink = downlink
+        self._others = others
+        self._others_at_s = -math.inf
         self._start_s = start_s
         self._last_s = last_s
         self._view = ClientJobView()
@@ -86,6 +90,7 @@ class SimulatedJob:
         )
         self._view.begin(message, now_s)
         self._left_s = float(rounds.work_s(_ALONE)[0])
+        self._others_at_s = self._others.last_arrival_s(rounds.up_bytes, now_s + self._left_s)
         if self._left_s > 0:
             self._resume(max(self._busy_s, now_s))
 
@@ -108,7 +113,7 @@ class SimulatedJob:
         landed_s = self._uplink.send_payload(transfer_id, num_bytes, now_s)
         acknowledged_s = landed_s + self._uplink.line.delay_s
         self._clock.at(acknowledged_s, self._connection.on_ack, transfer_id, acknowledged_s)
-        self._clock.at(landed_s + self._job.aggregation_s, self._aggregate)
+        self._clock.at(max(landed_s, self._others_at_s) + self._job.aggregation_s, self._aggregate)
 
     def _aggregate(self) -> None:
         now_s = self._clock.now_s
@@ -122,7 +127,7 @@ class SimulatedJob:
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Use the tau of a decision from the next round on."""
         self.rounds.set_tau(np.array([tau]), np.array([True]))
-        self._view.decide()
+        self._view.decide(at_s)
         return []
 
     def view(self, at_s: float) -> JobView | None:

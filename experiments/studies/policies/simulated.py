@@ -15,9 +15,10 @@ from typing import NamedTuple, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from drlctl.agents.policy import BatchPolicy, LearningPolicy, NoDecision, Policy
+from drlctl.agents.policy import BatchPolicy, LearningPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.envs.objective import TRAINING_TERM
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -26,7 +27,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_compiled
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
 from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import EvaluatedPolicy, run_episode
+from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
@@ -80,8 +81,9 @@ class Clairvoyant:
 
 def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
-    are_batched = all(hasattr(policy, "choose") and not isinstance(policy, LearningPolicy) for policy in policies)
-    return "compiled" if are_batched and scenario.job is None and is_compiled(scenario) else "event-driven"
+    deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
+    are_batched = all(hasattr(policy, "choose") and not isinstance(policy, LearningPolicy) for policy in deciders)
+    return "compiled" if are_batched and is_compiled(scenario) else "event-driven"
 
 
 def simulate(
@@ -124,20 +126,32 @@ def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int]
 
 def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
     blocks = (seeds[first : first + NUM_TOGETHER] for first in range(0, len(seeds), NUM_TOGETHER))
-    return join_episodes([_run_together(scenario, profile, block, cast(BatchPolicy, policy)) for block in blocks])
+    return join_episodes([_run_together(scenario, profile, block, policy) for block in blocks])
 
 
-def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: BatchPolicy) -> Results:
+def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy) -> Results:
+    decider, tau, rule = (evaluated.policy, evaluated.tau, evaluated.rule) if isinstance(evaluated, WithTau) else (evaluated, None, None)
+    policy = cast(BatchPolicy, decider)
     sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))
+    job = sim.cost_model.job
+    if rule is None and isinstance(policy, TauRule) and (tau is None or tau.rule == "decided"):
+        rule = policy
     columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
+    job_cost = np.zeros((1, len(seeds), 1))
     policy.reset(seeds[0])
-    raw = sim.reset(seeds)
+    if rule is not None:
+        rule.reset(seeds[0])
+    raw = sim.reset(seeds, tau)
     for request in range(sim.num_requests):
         columns["arrival_s"][0, :, request] = sim.at_s
-        step = sim.step(policy.choose(raw))
+        step = sim.step(policy.choose(raw), job.rows_of(rule.choose_taus(raw)) if job is not None and rule is not None else None)
         for name, values in _values_of(step.ended).items():
             columns[name][0, step.ended.env, step.ended.request] = values
+        job_cost[0, :, 0] -= step.job_reward / sim.num_requests
         raw = step.raw
+    if job is not None:  # spread over the requests, as in records
+        columns[term_column(TRAINING_TERM)][:] = job_cost
+        columns["cost"] += job_cost
     return Results(seeds=tuple(seeds), columns=dict(columns))
 
 

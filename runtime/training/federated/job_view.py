@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from drlctl.runtime.messages import JobView, Round
 
+TAU_VALID_S = 1.0
+"""A tau is due in every round, and again after this time. So the next round gets one that fits the link and the load at its beginning."""
+
 
 class ClientJobView:
     """One client's view of one job. Callers pass the time in."""
@@ -13,6 +16,7 @@ class ClientJobView:
         self._arrived_at_s = self._last_round_s = self._loss_drop = 0.0
         self._num_steps = 0
         self._decided_after = -1
+        self._decided_at_s = 0.0
 
     def begin(self, message: Round, at_s: float) -> None:
         """A round's weights have arrived. If it repeats a failed round, the weights are the same, and the last round's figures are kept."""
@@ -29,10 +33,11 @@ class ClientJobView:
         if self._round is not None and round_number == self._round.round:
             self._num_steps = min(num_steps, self._round.tau)
 
-    def decide(self) -> None:
-        """A decision has set tau. The next one is due in the next round."""
+    def decide(self, at_s: float) -> None:
+        """A decision has set tau."""
         if self._round is not None:
             self._decided_after = self._round.num_rounds
+            self._decided_at_s = at_s
 
     def view(self, at_s: float, outstanding_bytes: int) -> JobView | None:
         """The current view; None before the first round, or if the loss is unknown."""
@@ -48,5 +53,5 @@ class ClientJobView:
             loss_drop=self._loss_drop,
             drift=self._round.drift or 0.0,
             outstanding_bytes=outstanding_bytes,
-            tau_due=self._round.num_rounds > self._decided_after,
+            tau_due=self._round.num_rounds > self._decided_after or at_s - self._decided_at_s >= TAU_VALID_S,
         )

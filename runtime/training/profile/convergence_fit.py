@@ -2,48 +2,42 @@
 
 Least squares on the logarithm of the loss gives the end of a run, where the target is, the same weight as its beginning. Every run has
 equal weight; otherwise runs with a small tau, which have more rounds, would dominate.
-Curvatures form a geometric series, and only the first is fitted, because a sum of exponentials on a fixed grid can describe any convex
-decay. If all recordings have the same learning rate and number of clients, noise and irreducible loss are not identifiable separately.
+The runs should keep each tau for several rounds. If tau is drawn anew in every round, all runs have about the same steps per round, and
+the fit cannot tell the effect of steps from that of rounds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+import msgspec
 import numpy as np
-import numpy.typing as npt
 from scipy.optimize import least_squares
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.profile.convergence import Array, ConvergenceModel, RoundMaps
+from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.training.profile.convergence import Array, ConvergenceModel, PowerLaw
 from drlctl.runtime.training.profile.recording import Recording
 
-NUM_CLASSES = 5
-CURVATURE_RATIO = 5.0
 MIN_LOSS = 1e-6
 """Lower bound on losses before taking logarithms."""
 PRIOR_WEIGHT = 0.05
 """Residual per unit of a parameter's logarithm. Keeps parameters that the recordings do not determine near their start."""
-_SPREAD, _NOISE, _IRREDUCIBLE, _FASTEST = range(4)
-_NUM_SHAPE = 4
+_FITTED = ("least_loss", "excess", "knee_steps", "sharpness", "decay", "half_tau", "saturation", "excess_power", "excess_steps")
+_RANGES = np.array([6.0, 6.0, 6.0, 1.5, 3.0, 6.0, 1.0, 1.5, 3.0])
+"""Largest change of each parameter's logarithm.  Exponents change little, so that no power overflows."""
 
 
 def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Array]:
-    """Predicted loss after each recorded round of each run, [R_i], from the initial state and the recorded tau and number of clients."""
-    longest = max(len(recording.rounds) for recording in recordings)
-    taus, clients = (np.ones((len(recordings), longest)) for _ in range(2))
-    for row, recording in enumerate(recordings):
-        taus[row, : len(recording.rounds)] = [record.tau for record in recording.rounds]
-        clients[row, : len(recording.rounds)] = [len(record.clients) for record in recording.rounds]
-    rates = np.array([recording.learning_rate for recording in recordings])
-    every = model.rounds(taus.T.ravel(), np.tile(rates, longest), clients.T.ravel(), longest * len(recordings))
-    progress = model.start(len(recordings))
-    losses = np.empty((longest, len(recordings)))
-    for index in range(longest):
-        columns = slice(index * len(recordings), (index + 1) * len(recordings))
-        progress = RoundMaps(*(part[:, columns] for part in every)).apply(progress)
-        losses[index] = model.loss(progress)
-    return [losses[: len(recording.rounds), row] for row, recording in enumerate(recordings)]
+    """Predicted loss after each recorded round of each run, [R_i], from the recorded taus alone."""
+    taus = np.ones((max(len(recording.rounds) for recording in recordings), len(recordings)))
+    for column, recording in enumerate(recordings):
+        taus[: len(recording.rounds), column] = [record.tau for record in recording.rounds]
+    useful_steps, excess = np.zeros((2, len(taus) + 1, len(recordings)))
+    for row, of_round in enumerate(taus):
+        useful_steps[row + 1], excess[row + 1] = model.after_round(useful_steps[row], excess[row], of_round)
+    losses = model.loss(useful_steps[1:], excess[1:])
+    return [losses[: len(recording.rounds), column] for column, recording in enumerate(recordings)]
 
 
 def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
@@ -52,29 +46,34 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     Raises InvalidInput for fewer rounds than parameters, or runs that diverged.
     """
     num_rounds = sum(len(recording.rounds) for recording in recordings)
-    num_parameters = _NUM_SHAPE + 2 * NUM_CLASSES
-    if num_rounds < num_parameters:
-        raise InvalidInput(f"the fit needs at least {num_parameters} recorded rounds, got {num_rounds}; increase record_s in [job]")
-    recorded = np.concatenate([_recorded(recording) for recording in recordings])
+    if num_rounds < len(_FITTED):
+        raise InvalidInput(f"the fit needs at least {len(_FITTED)} recorded rounds, got {num_rounds}; increase record_s in [job]")
+    recorded = _recorded(recordings)
     if not np.isfinite(recorded).all():
         raise InvalidInput("a run has losses that are not finite; leave out runs that diverged")
-    start = _start(recordings)
+    initial_loss = max(float(np.mean([recording.initial_loss for recording in recordings])), MIN_LOSS)
+    lowest = min(float(recorded.min()), initial_loss)
+    first = ConvergenceModel(initial_loss=initial_loss, least_loss=lowest / 2, excess=lowest / 4)
+    start = np.log([getattr(first, name) for name in _FITTED])
     weights = _weights(recordings)
 
-    def residuals(parameters: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-        model = _model(parameters, recordings)
-        predicted = np.concatenate(predict(model, recordings))
-        off = np.log(np.clip(predicted, MIN_LOSS, 1e6)) - np.log(np.maximum(recorded, MIN_LOSS))
-        return np.concatenate([weights * off, PRIOR_WEIGHT * (parameters - start)])
+    def model_of(logarithms: Array) -> ConvergenceModel:
+        values = dict(zip(_FITTED, np.exp(logarithms).tolist(), strict=True))
+        values["least_loss"] = min(values["least_loss"], 0.99 * initial_loss)
+        return msgspec.structs.replace(first, **values)
 
-    return _model(least_squares(residuals, start, bounds=(start - 12.0, start + 12.0), max_nfev=60).x, recordings)
+    def residuals(logarithms: Array) -> Array:
+        off = np.log(np.concatenate(predict(model_of(logarithms), recordings)) / recorded)
+        return np.concatenate([weights * off, PRIOR_WEIGHT * (logarithms - start)])
+
+    model = model_of(least_squares(residuals, start, bounds=(start - _RANGES, start + _RANGES), max_nfev=60).x)
+    surface = (_power_law(recordings, _estimate(0)), _power_law(recordings, _estimate(1)), _power_law(recordings, _estimate(2)))
+    return msgspec.structs.replace(model, drift_odds=_power_law(recordings, _drift_odds), surface=surface)
 
 
 def relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:
     """|predicted - recorded| / recorded loss of every round of the runs, preferably ones that the model was not fitted to."""
-    predicted = np.concatenate(predict(model, recordings))
-    recorded = np.concatenate([_recorded(recording) for recording in recordings])
-    return np.abs(predicted - recorded) / np.maximum(recorded, MIN_LOSS)
+    return np.abs(np.concatenate(predict(model, recordings)) / _recorded(recordings) - 1)
 
 
 def _weights(recordings: Sequence[Recording]) -> Array:
@@ -83,34 +82,30 @@ def _weights(recordings: Sequence[Recording]) -> Array:
     return np.concatenate([np.full(len(recording.rounds), np.sqrt(mean / len(recording.rounds))) for recording in recordings])
 
 
-def _recorded(recording: Recording) -> Array:
-    return np.array(recording.losses())
+def _recorded(recordings: Sequence[Recording]) -> Array:
+    return np.maximum(np.concatenate([recording.losses() for recording in recordings]), MIN_LOSS)
 
 
-def _start(recordings: Sequence[Recording]) -> npt.NDArray[np.float64]:
-    """Initial unbounded parameters. The fastest class halves in one step; each slower one takes five times as long."""
-    rate = recordings[0].learning_rate
-    lowest = max(min(float(_recorded(recording).min()) for recording in recordings), MIN_LOSS)
-    shape = np.zeros(_NUM_SHAPE)
-    shape[_SPREAD] = 0.0
-    shape[_NOISE] = np.log(0.01)
-    shape[_IRREDUCIBLE] = np.log(lowest / 2)
-    shape[_FASTEST] = np.log(0.5 / rate)
-    return np.concatenate([shape, np.zeros(NUM_CLASSES), np.full(NUM_CLASSES, np.log(0.1))])
+def _power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord], float | None]) -> PowerLaw:
+    """Ridge regression on the logarithms, of the rounds that have a value > 0.  Without such rounds the value is always 1."""
+    rows = [
+        (record.tau, max(loss, MIN_LOSS), value)
+        for recording in recordings
+        for record, loss in zip(recording.rounds, (recording.initial_loss, *recording.losses()), strict=False)
+        if (value := value_of(record))
+    ]
+    if not rows:
+        return PowerLaw()
+    logarithms = np.log(rows)
+    means = logarithms.mean(axis=0)
+    inputs, values = np.split(logarithms - means, [2], axis=1)
+    powers = np.linalg.solve(inputs.T @ inputs + np.eye(2), inputs.T @ values[:, 0])
+    return PowerLaw(scale=float(np.exp(means[2] - powers @ means[:2])), of_tau=float(powers[0]), of_loss=float(powers[1]))
 
 
-def _model(parameters: npt.NDArray[np.float64], recordings: Sequence[Recording]) -> ConvergenceModel:
-    """Convert logarithms and a logit to a model. The gaps share the runs' initial loss above the irreducible one."""
-    shape, weights, heterogeneity = np.split(parameters, [_NUM_SHAPE, _NUM_SHAPE + NUM_CLASSES])
-    weights = np.exp(weights)
-    initial = float(np.mean([recording.initial_loss for recording in recordings]))
-    irreducible = min(float(np.exp(shape[_IRREDUCIBLE])), 0.99 * initial)
-    gaps = (initial - irreducible) * weights / weights.sum()
-    return ConvergenceModel(
-        curvatures=tuple((np.exp(shape[_FASTEST]) * CURVATURE_RATIO ** -np.arange(NUM_CLASSES)).tolist()),
-        initial_gaps=tuple(gaps.tolist()),
-        irreducible_loss=irreducible,
-        noise=float(np.exp(shape[_NOISE])),
-        spread=float(0.99 / (1.0 + np.exp(-shape[_SPREAD]))),
-        heterogeneity=tuple(np.exp(heterogeneity).tolist()),
-    )
+def _drift_odds(record: RoundRecord) -> float | None:
+    return record.drift / (1 - record.drift) if record.drift is not None and record.drift < 1 else None
+
+
+def _estimate(index: int) -> Callable[[RoundRecord], float | None]:
+    return lambda record: record.surface[index] if record.surface is not None else None

@@ -28,7 +28,7 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     worst_relative: float
 
     def __str__(self) -> str:
-        taus = "a tau drawn for every round" if self.tau is None else f"tau {self.tau}"
+        taus = "changing taus" if self.tau is None else f"tau {self.tau}"
         return (
             f"convergence model, {taus} ({'held out' if self.held_out else 'fitted'}): {self.mean_relative:.1%} off on average,"
             f" {self.worst_relative:.1%} at worst, over {self.num_rounds} rounds"
@@ -47,8 +47,9 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
     down_bytes: float
     """Size of the global weights on the wire."""
     aggregation_s: float = 0.0
-    """From the arrival of the update at the edge until it sends the next weights. Includes waiting for other clients and the server."""
-    convergence: ConvergenceModel
+    """From the arrival of a round's last update at the edge until it sends the next weights."""
+    loss_model: ConvergenceModel | None = None
+    """None in a profile of version 0.1, whose job must be measured again."""
     errors: tuple[RunError, ...] = ()
 
     def __post_init__(self) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import FitJob
+from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.convergence_fit import fit, relative_errors
 from drlctl.runtime.training.profile.job_profile import JobProfile, RunError, job_digest
@@ -15,34 +16,43 @@ from drlctl.runtime.training.profile.recording import Recording
 
 
 def profile_job(
-    job: FitJob, fitted: Sequence[Recording], held_out: Sequence[Recording], links_s: Callable[[float, float], float]
+    job: FitJob, fitted: Sequence[Recording], held_out: Sequence[Recording], wan_s: Callable[[float, float], float]
 ) -> JobProfile:
-    """Cost and convergence model of a job. The runs `held_out` are used only to measure the model's error.
+    """Cost and convergence model of a job. The runs `held_out` give the cost and the model's error, and `fitted` the model.
 
-    Times and bytes are medians, per step and per client. `links_s(up_bytes, down_bytes)` is the mean transfer time of a round on the
-    device's link. The rest of a round's time, apart from computing, counts as waiting for the server and other clients.
+    Times and bytes are medians, per step and per client. `wan_s(up_bytes, down_bytes)` is the time that a round spends between the
+    edge and the server. The server's own time is what remains of a round without the slowest client's computing and transfers.
     Raises InvalidInput for no recorded rounds, rounds without bytes or seconds, or too few rounds to fit a model.
     """
-    records = [record for recording in (*fitted, *held_out) for record in recording.rounds]
+    records = [record for recording in held_out for record in recording.rounds]
     if not records:
         raise InvalidInput("profiling a training job needs recorded rounds, got none")
-    step_s = float(np.median([record.compute_s / record.tau for record in records]))
+    step_s = step_s_of(records)
     up_bytes, down_bytes = (  # [0]: on the uplink
         float(np.median([getattr(record, name)[0] / len(record.clients) for record in records])) for name in ("up_bytes", "down_bytes")
     )
     if not (step_s > 0 and up_bytes > 0 and down_bytes > 0):
         raise InvalidInput(f"recorded rounds need times and bytes > 0, got {step_s} s per step, {up_bytes} bytes up and {down_bytes} down")
-    beyond_s = float(np.mean([record.transfer_s + record.waiting_s for record in records])) - links_s(up_bytes, down_bytes)
+    server_s = [
+        record.at_s - before.at_s - record.compute_s - record.transfer_s
+        for recording in held_out
+        for before, record in pairwise(recording.rounds)
+    ]
     model = fit(fitted)
     return JobProfile(
         digest=job_digest(job),
         step_s=step_s,
         up_bytes=up_bytes,
         down_bytes=down_bytes,
-        aggregation_s=max(0.0, beyond_s),
-        convergence=model,
+        aggregation_s=max(0.0, float(np.median(server_s or [0.0]))) + wan_s(up_bytes, down_bytes),
+        loss_model=model,
         errors=(*(_error(model, one, held_out=False) for one in fitted), *(_error(model, one, held_out=True) for one in held_out)),
     )
+
+
+def step_s_of(records: Sequence[RoundRecord]) -> float:
+    """Median duration of a local step."""
+    return float(np.median([record.compute_s / record.tau for record in records]))
 
 
 def _error(model: ConvergenceModel, recording: Recording, *, held_out: bool) -> RunError:

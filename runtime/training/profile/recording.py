@@ -11,22 +11,19 @@ from drlctl.runtime.messages import RoundRecord
 
 
 class Recording(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of federated averaging with plain SGD.
+    """One run of a federated job.
 
     Raises InvalidInput if a round was not evaluated, because its `loss` is the mean over minibatches, a different quantity.
     """
 
-    learning_rate: float
     initial_loss: float
     """Loss on the test split before the first round."""
     rounds: tuple[RoundRecord, ...]
     """In order."""
 
     def __post_init__(self) -> None:
-        if not (0.0 < self.learning_rate < math.inf and math.isfinite(self.initial_loss)):
-            raise InvalidInput(
-                f"a recording needs learning_rate > 0 and a finite initial_loss, got {self.learning_rate} and {self.initial_loss}"
-            )
+        if not math.isfinite(self.initial_loss):
+            raise InvalidInput(f"a recording needs a finite initial_loss, got {self.initial_loss}")
         skipped = [record.round for record in self.rounds if record.test_loss is None]
         if skipped:
             raise InvalidInput(f"rounds {skipped[:5]} have no test loss; set the job's evaluate_every to 1")

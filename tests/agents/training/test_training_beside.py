@@ -13,12 +13,12 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
+from drlctl.agents.training.tau_ppo import group_advantages, last_of_rounds
 from drlctl.agents.training.train import TrainResult, train
-from drlctl.agents.wrappers.tau_env import leave_one_out_rewards
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.runtime.errors import InvalidBundle, InvalidConfig
+from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Profile
 from tests.agents.bundles import cost_models
 from tests.agents.scenarios import short_scenario
@@ -37,7 +37,7 @@ def scenario_and_profile() -> tuple[Scenario, Profile]:
     return with_job(scenario(), make_profile(scenario()), BESIDE)
 
 
-def run(out_dir: Path, algo: Algorithm = "ppo", *, timesteps: int = 1024, resume: bool = False) -> TrainResult:
+def run(out_dir: Path, algo: Algorithm = "ppo", *, timesteps: int = 512, resume: bool = False) -> TrainResult:
     """A run with a few updates."""
     config = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02) if algo == "ppo" else DQNConfig(learning_starts=64)
     return train(
@@ -131,13 +131,17 @@ def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     assert bundle.tau_network() is not None
 
 
-def test_incomplete_groups_are_refused(tmp_path: Path) -> None:
-    """The number of environments must be a multiple of the group size."""
-    with pytest.raises(InvalidConfig, match="groups of 8"):
-        train(*scenario_and_profile(), out_dir=tmp_path, timesteps=8, num_envs=12)
+def test_advantages_are_relative_to_the_group() -> None:
+    """Only later requests and the job count, minus the group's mean, in units of its spread.  What all runs share has no effect."""
+    requests, job = np.zeros((2, 16)), np.zeros(16)
+    requests[0, :4] = 2.0
+    requests[1] = -50.0
+    job[8:12] = 200.0
+    advantages = group_advantages(requests, job)
+    better_half = [1.0] * 4 + [-1.0] * 4
+    np.testing.assert_allclose(advantages, [better_half * 2, [0.0] * 8 + better_half], atol=1e-5)
 
 
-def test_rewards_are_relative_to_the_group() -> None:
-    """A reward is relative to the mean of the other seven environments in its group."""
-    rewards = np.concatenate([[8.0, *np.zeros(7)], np.full(8, 3.0)])
-    assert leave_one_out_rewards(rewards).tolist() == pytest.approx([8.0, *np.full(7, -8 / 7), *np.zeros(8)])
+def test_only_the_last_tau_of_a_round_is_a_sample() -> None:
+    """Earlier ones have no effect."""
+    assert sorted(last_of_rounds(np.array([0, 1, 0, 1, 0]), np.array([0, 0, 0, 1, 1])).tolist()) == [1, 2, 3, 4]

@@ -23,17 +23,19 @@ from drlctl.workflows.comparison.policies import (
 )
 from drlctl.workflows.profiles.job_profiling import mean_transfer_s
 from tests.drlctl.bundles import make_bundle, make_cost_model
+from tests.envs.profiles import make_profile, make_scenario
 
 BESIDE, ALONE = load_scenario("train-and-serve"), load_scenario("congested")
+PROFILE = make_profile(make_scenario())
+FIXED = tau_rules((), BESIDE, PROFILE)
 KNOWN = [*HEURISTICS, "learned"]
 
 
-def test_greedy_runs_with_every_tau() -> None:
-    """With a training job, greedy runs with every fixed tau and with adaptive tau; without one, the usual policies run."""
-    assert BESIDE.job is not None
-    assert default_names(BESIDE) == (*(f"greedy, tau {tau}" for tau in BESIDE.job.taus), "greedy, adaptive tau")
+def test_the_queue_price_runs_with_every_tuned_rule() -> None:
+    """With a training job, the queue price runs with the four tuned rules for tau; without one, the usual policies run."""
+    assert default_names(BESIDE) == tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold"))
     assert set(default_names(ALONE)) < {*HEURISTICS, *TUNED}
-    assert tau_rules(ALONE) == {}
+    assert tau_rules(default_names(ALONE), ALONE, PROFILE) == {}
 
 
 def test_names_have_a_policy_and_a_tau_rule() -> None:
@@ -41,7 +43,7 @@ def test_names_have_a_policy_and_a_tau_rule() -> None:
     names = ("greedy, tau 5", "learned", "learned, tau 5", "edge-only")
     assert policies_without_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
     remote = RemotePolicy(name="any", endpoint="tcp://x:1")
-    policies = with_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), BESIDE)
+    policies = with_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED)
     assert policies["learned"] is remote
     fixed = policies["learned, tau 5"]
     assert isinstance(fixed, WithTau)
@@ -52,7 +54,7 @@ def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() ->
     """The learned policy's job starts with the tau from its training, unless the name has a rule."""
     remote = RemotePolicy(name="any", endpoint="tcp://x:1")
     deciders = dict.fromkeys(("greedy", "learned"), remote)
-    policies = with_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, BESIDE, learned=decided_tau(BESIDE.fit, 50))
+    policies = with_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, FIXED, learned=decided_tau(BESIDE.fit, 50))
     learned, fixed = policies["learned"], policies["learned, tau 5"]
     assert policies["greedy"] is remote
     assert isinstance(learned, WithTau)

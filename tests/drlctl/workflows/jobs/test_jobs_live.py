@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Ta
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import Topology
+from drlctl.runtime.training.profile.convergence import PowerLaw
 from drlctl.runtime.training.profile.job_profile import job_digest
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
@@ -41,7 +43,7 @@ JOB = FitJob(
     local=LocalSpec(batch_size=4),
     tau=TauSpec(tau=1),
 )
-UPLINK = LinkProfile(rate_bytes_per_s=1e6, delay_s=0.01)
+WAN = LinkProfile(rate_bytes_per_s=1e6, delay_s=0.01)
 
 
 @pytest.fixture(scope="module")
@@ -67,19 +69,22 @@ def published(nodes: RunningNodes) -> RunningState:
 @pytest.mark.slow
 def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Profiling a job measures times and bytes of rounds, and evaluates the convergence model on held-out runs."""
-    monkeypatch.setattr(job_profiling, "MIN_ROUNDS", 15)
-    monkeypatch.setattr(job_profiling, "MAX_STRETCH", 40.0)  # a busy host needs longer for them
+    monkeypatch.setattr(job_profiling, "MAX_STRETCH", 80.0)  # a busy host needs longer for them
     calm = load_scenario("calm")
-    taus = JobConfig(taus=(1, 2), num_recordings=1, held_out_tau=3, record_s=2)
+    taus = JobConfig(taus=(1, 2), num_recordings=1, held_out_tau=3, record_s=1)
     scenario = msgspec.structs.replace(calm, topology=Topology(), fit=JOB, job=taus)
     phases: list[str] = []
-    measured = profile_job_live(scenario, nodes, UPLINK, lambda text, share: phases.append(text))
+    measured = profile_job_live(scenario, nodes, lambda: nullcontext(nodes), WAN, lambda text, share: phases.append(text))
     assert measured is not None
-    assert phases == [f"recording rounds with {taus} for 2 s" for taus in ("random taus", "random taus", "tau 3")]
+    assert phases == [
+        f"recording rounds with {taus} for up to 1 s" for taus in ("changing taus", "tau 3", "changing taus", *["adaptive tau"] * 2)
+    ]
     assert measured.digest == job_digest(JOB)
     assert 0 < measured.step_s < 1
     assert 0 < 0.5 * measured.down_bytes < measured.up_bytes < 2 * measured.down_bytes  # both consist of the weights
-    assert [off.held_out for off in measured.errors] == [False, True, True]
+    assert [off.held_out for off in measured.errors] == [False, False, False, True, True]
+    assert measured.loss_model is not None
+    assert measured.loss_model.surface[1] != PowerLaw()  # beta; a single client has neither rho nor delta
     assert all(off.num_rounds > 0 and off.mean_relative <= off.worst_relative for off in measured.errors)
     assert measured.errors[-1].tau == 3
     assert "tau 3 (held out)" in job_lines(measured)[-1]
@@ -87,7 +92,7 @@ def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatc
 
 def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> None:
     """Without a job in the scenario, nothing is profiled."""
-    assert profile_job_live(load_scenario("calm"), nodes, UPLINK, lambda text, share: None) is None
+    assert profile_job_live(load_scenario("calm"), nodes, lambda: nullcontext(nodes), WAN, lambda text, share: None) is None
 
 
 def test_a_failed_job_is_reported_once(nodes: RunningNodes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 import numpy as np
 import pytest
@@ -19,23 +17,20 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.job_profiler import profile_job
-from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.training.tau.control import MORE_BYTES
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import make_profile
-from tests.runtime.training.updates import record_of
+from tests.runtime.training.profile.test_convergence import modelled_run
 
 pytestmark = pytest.mark.slow
 
 SEEDS = (101, 102)
-SURFACE = ConvergenceModel(
-    curvatures=(1.0, 0.1), initial_gaps=(1.0, 1.0), irreducible_loss=0.1, noise=0.01, spread=0.5, heterogeneity=(0.1, 0.1)
-)
+MODEL = ConvergenceModel(initial_loss=2.1, least_loss=0.1, excess=0.1)
 JOB = TrainingJob(
     step_s=0.011, up_bytes=40_000, down_bytes=40_000, aggregation_s=0.05, num_clients=8, learning_rate=0.1, tau=5, taus=(5,),
-    convergence=SURFACE,
+    convergence=MODEL,
 )  # fmt: skip
 SHORT = msgspec.structs.replace(JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,))
 LONG = msgspec.structs.replace(JOB, step_s=0.003, up_bytes=400_000, tau=37, taus=(37,))
@@ -123,31 +118,27 @@ def test_looking_ahead_changes_nothing() -> None:
         assert (watched.pending_cost >= 0).all()
 
 
-def recorded(taus: Sequence[int]) -> Recording:
-    """Records of rounds whose loss follows SURFACE."""
-    progress, records = SURFACE.start(1), []
-    for number, tau in enumerate(taus):
-        progress = SURFACE.step(progress, tau, 0.1, 8)
-        records.append(
-            record_of(
-                number + 1, tau, float(SURFACE.loss(progress)[0]), compute_s=0.1 * tau, transfer_s=0.3, waiting_s=0.02,
-                up_bytes=(800, 0), down_bytes=(1600, 0),
-            )
-        )  # fmt: skip
-    return Recording(learning_rate=0.1, initial_loss=float(SURFACE.loss(SURFACE.start(1))[0]), rounds=tuple(records))
+def test_a_round_waits_for_the_slowest_uplink() -> None:
+    """Clients have uplinks of their own, so more of them make fewer rounds, but only if the rates vary."""
+    for scenario, is_slower in ((varying(), True), (constant(), False)):
+        sims = [make_sim(scenario, make_profile(scenario), msgspec.structs.replace(JOB, num_clients=num)) for num in (1, 8)]
+        alone, together = (run_episode(sim, actions_for(sim))[1].sum() for sim in sims)
+        assert together < alone if is_slower else together == alone
 
 
 def test_a_profile_has_the_times_of_the_recorded_rounds() -> None:
-    """The profile gets times per step, client and round from the records, and the convergence model's error on each run."""
-    profiled = profile_job(FitJob(), [recorded([2] * 10 + [4] * 4)], [recorded([8] * 4)], lambda up, down: (up + down) / 1000)
+    """The profile gets times per step, client and round from the held-out runs, and the convergence model's error on each run."""
+    run = modelled_run([8] * 4)
+    timed = {"compute_s": 0.8, "transfer_s": 0.3, "up_bytes": (800, 0), "down_bytes": (1600, 0)}
+    live = msgspec.structs.replace(run, rounds=tuple(msgspec.structs.replace(one, at_s=1.12 * one.round, **timed) for one in run.rounds))
+    profiled = profile_job(FitJob(), [modelled_run([2] * 10 + [4] * 4)], [live], lambda up, down: (up + down) / 1000)
     assert (profiled.step_s, profiled.up_bytes, profiled.down_bytes) == pytest.approx((0.1, 100, 200))
-    assert profiled.aggregation_s == pytest.approx(0.32 - 0.3)
+    assert profiled.aggregation_s == pytest.approx(0.02 + 0.3)
     assert [(error.tau, error.held_out, error.num_rounds) for error in profiled.errors] == [(None, False, 14), (8, True, 4)]
     assert profiled.errors[0].mean_relative < 0.05
-    bare = Recording(learning_rate=0.1, initial_loss=2.0, rounds=(record_of(1, 1, 1.0),))
-    for recordings in ([], [bare]):
+    for held_out in ([], [run]):  # no rounds, and rounds without times
         with pytest.raises(InvalidInput):
-            profile_job(FitJob(), recordings, [], lambda up, down: 0.0)
+            profile_job(FitJob(), [run], held_out, lambda up, down: 0.0)
 
 
 def test_a_profile_of_another_job_is_refused() -> None:
@@ -157,7 +148,9 @@ def test_a_profile_of_another_job_is_refused() -> None:
     longer = msgspec.structs.replace(scenario.fit, tau=TauSpec(tau=5, max_tau=50), rounds=3)
     assert training_job(scenario.of_fit(longer), profile) is not None
     other = scenario.of_fit(msgspec.structs.replace(scenario.fit, seed=1))
-    for wrong, known in ((other, profile), (scenario, msgspec.structs.replace(profile, job=None))):
+    assert profile.job is not None
+    old = msgspec.structs.replace(profile, job=msgspec.structs.replace(profile.job, loss_model=None))
+    for wrong, known in ((other, profile), (scenario, msgspec.structs.replace(profile, job=None)), (scenario, old)):
         with pytest.raises(InvalidProfile, match="drlctl profile congested"):
             training_job(wrong, known)
 

@@ -47,10 +47,10 @@ SIMULATORS = pytest.mark.parametrize("kind", [VectorSim, EventSim])
 
 
 def test_the_view_changes_when_weights_arrive() -> None:
-    """The view changes when a round's weights arrive, and a tau is due until one is decided."""
+    """The view changes when a round's weights arrive, and a tau is due until one is decided, and a second later again."""
     observer, zero = JobObserver(1), np.zeros(1)
     observer.start(np.array([5]), np.array([2.0]))
-    observer.decided(zero, np.array([True]))
+    observer.decided(np.array([1.0]), np.array([True]))
     observer.begin(np.array([0]), np.array([1.5]), np.array([20]), np.array([1.25]), np.array([0.4]))
     before = job_view(observer.observe(np.array([1.4]), np.array([20.0]), np.array([10.0])), 0)
     assert (before.num_rounds, before.tau, before.num_steps, before.loss, before.since_s) == (0, 5, 5, 2.0, 1.4)
@@ -61,6 +61,7 @@ def test_the_view_changes_when_weights_arrive() -> None:
     assert (before.drift, after.drift) == (0.0, 0.4)
     observer.decided(np.array([2.0]), np.array([True]))
     assert not job_view(observer.observe(np.array([2.1]), np.array([16.0]), zero), 0).tau_due
+    assert job_view(observer.observe(np.array([3.0]), np.array([7.0]), zero), 0).tau_due
 
 
 @SIMULATORS

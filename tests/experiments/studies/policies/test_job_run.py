@@ -8,13 +8,15 @@ import msgspec
 import pytest
 
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.job_config import adaptive_tau, fixed_tau
+from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.scenario import EvaluationConfig, Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.results.columns import term_column
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.running.evaluate import for_evaluation
@@ -22,6 +24,7 @@ from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
 from drlctl.experiments.studies.policies.comparison import Matchup, compare
 from drlctl.experiments.studies.policies.report import policies_report
+from drlctl.experiments.studies.policies.simulated import simulate
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import job_grid
 from drlctl.runtime.errors import InvalidInput
@@ -111,6 +114,20 @@ def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> N
     for record in results[1]:
         if record.simulated_latency_s is not None:
             assert record.simulated_latency_s == pytest.approx(record.latency_s, abs=1e-9)
+
+
+@pytest.mark.slow
+def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
+    """The rules that a controller applies change tau, in the compiled simulator as in the loop of live episodes."""
+    scenario, profile = problem()
+    greedy = Greedy(build_catalogue(build_cost_model(profile, scenario), samples=500))
+    rules = {"fixed": None, "decreasing": DecreasingTau(BESIDE.taus, 5, 2.1, 0.2), "threshold": ThresholdTau((1, 1, 5, 5), 1e5, 40.0)}
+    policies = {name: [WithTau(name=name, policy=greedy, tau=decided_tau(scenario.fit, 20), rule=rule)] for name, rule in rules.items()}
+    compiled, events = (simulate(scenario, profile, policies, SEEDS, greedy, event_driven=slow) for slow in (False, True))
+    assert (compiled.simulator, events.simulator) == ("compiled", "event-driven")
+    of_job = [{name: one.mean(term_column(TRAINING_TERM)) for name, one in each.results.items()} for each in (compiled, events)]
+    assert of_job[0] == pytest.approx(of_job[1], rel=0.02)
+    assert all(each["fixed"] not in (each["decreasing"], each["threshold"]) for each in of_job)
 
 
 def test_a_system_without_a_job_has_no_rule_to_follow() -> None:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from drlctl.runtime.messages import JobView, Message, Round, TauSpec
-from drlctl.runtime.training.federated.job_view import ClientJobView
+from drlctl.runtime.training.federated.job_view import TAU_VALID_S, ClientJobView
 from drlctl.runtime.training.federated.tasks import StepsTaken
 from tests.runtime.training.world import STEP_S, flat_world, job
 
@@ -33,19 +33,22 @@ def test_a_round_brings_its_number_its_tau_and_the_loss() -> None:
     assert (view.num_rounds, view.tau, view.num_steps, view.last_round_s, view.loss_drop, view.drift) == (1, 8, 0, 2.0, 0.5, 0.3)
 
 
-def test_a_tau_is_due_once_a_round() -> None:
+def test_a_tau_is_due_once_a_round_and_when_the_last_is_old() -> None:
     """A repeated round does not ask for another tau and keeps the last round's figures."""
     job_view = ClientJobView()
     for message in (FIRST, SECOND):
         job_view.begin(message, 0.0)
-        job_view.decide()
+        job_view.decide(0.0)
         view = job_view.view(0.0, 0)
         assert view is not None
         assert not view.tau_due
-    job_view.begin(msgspec.structs.replace(SECOND, round=3), 1.0)
-    again = job_view.view(1.0, 0)
+    job_view.begin(msgspec.structs.replace(SECOND, round=3), 0.5)
+    again = job_view.view(0.5, 0)
     assert again is not None
     assert (again.tau_due, again.loss_drop) == (False, 0.5)
+    later = job_view.view(TAU_VALID_S, 0)
+    assert later is not None
+    assert later.tau_due
 
 
 def test_without_a_loss_nothing_is_seen() -> None:

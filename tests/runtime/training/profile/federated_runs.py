@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
@@ -47,8 +48,8 @@ def evaluate(weights: np.ndarray, hidden_size: int) -> tuple[float, float]:
         return functional.cross_entropy(logits, labels).item(), (logits.argmax(1) == labels).double().mean().item()
 
 
-def record_run(tau: int, num_rounds: int, *, seed: int = 0, num_clients: int = 8, hidden_size: int = 32) -> Recording:
-    """Run FedAvg with tau local steps per round."""
+def record_run(taus: Sequence[int], *, seed: int = 0, num_clients: int = 8, hidden_size: int = 32) -> Recording:
+    """Run FedAvg with these numbers of local steps in its rounds."""
     examples = scans("train")
     partition = dirichlet(examples.labels, num_clients, 0.5, np.random.default_rng(seed))
     parts = [Examples(images=examples.images[own], labels=examples.labels[own]) for own in partition]
@@ -57,7 +58,7 @@ def record_run(tau: int, num_rounds: int, *, seed: int = 0, num_clients: int = 8
     aggregator = find_aggregator("fedavg")
     weights: Vector = flat.to_vector(network(hidden_size))
     state, initial_loss, rounds = aggregator.start(weights.size), evaluate(weights, hidden_size)[0], []
-    for number in range(num_rounds):
+    for number, tau in enumerate(taus):
         began_s = time.perf_counter()
         updates, losses = [], []
         for client, trainer in enumerate(trainers):
@@ -76,4 +77,4 @@ def record_run(tau: int, num_rounds: int, *, seed: int = 0, num_clients: int = 8
                 up_bytes=(up_bytes, 0), down_bytes=(up_bytes, 0),
             )
         )  # fmt: skip
-    return Recording(learning_rate=LEARNING_RATE, initial_loss=initial_loss, rounds=tuple(rounds))
+    return Recording(initial_loss=initial_loss, rounds=tuple(rounds))

@@ -1,0 +1,114 @@
+"""PPO for a training job's tau, on whole episodes, with the other runs of the same episode as the baseline.
+
+An episode has many requests and few rounds, and only the last tau that is decided in a round takes effect.  So only those decisions are
+samples.  The advantage of one is
+
+    what the later requests and the job's last loss are worth in this run  -  the same in the other runs of its group
+
+in units of the group's standard deviation, because episodes with bad links would otherwise drown the others.  The baseline removes the
+noise of arrivals and links, which a value network cannot know.  So there is no use for one.
+Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et al., arXiv 2402.03300, section 4.1.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from stable_baselines3 import PPO
+from stable_baselines3.common.buffers import DictRolloutBuffer, RolloutBuffer
+from stable_baselines3.common.callbacks import BaseCallback
+from stable_baselines3.common.vec_env import VecEnv
+
+from drlctl.agents.training.scoring import standardise
+from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+
+NUM_MINIBATCHES = 4
+LEAST_SPREAD = 1e-6
+
+
+class Decided(NamedTuple):
+    """n decisions of a tau; arrays [n, ...]."""
+
+    state: NDArray[np.float32]
+    candidates: NDArray[np.float32]
+    mask: NDArray[np.int8]
+    action: NDArray[np.int64]
+    log_probability: NDArray[np.float32]
+    env: NDArray[np.int64]
+    request: NDArray[np.int64]
+    round: NDArray[np.int64]
+
+
+def group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
+    """[R, N] advantage of a decision at each request.  `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes."""
+    to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(len(request_rewards), -1, GROUP_SIZE)
+    centred = to_go - to_go.mean(axis=2, keepdims=True)
+    advantages: NDArray[np.float64] = centred / (centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD)
+    return advantages.reshape(request_rewards.shape)
+
+
+def last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Indices of the last decision in each round of each environment, for decisions in the order of their time."""
+    _, from_end = np.unique(np.stack([envs, rounds])[:, ::-1], axis=1, return_index=True)
+    return len(envs) - 1 - from_end
+
+
+class TauPPO(PPO):
+    """Needs an SB3VecEnv of a TauEnv.  Each update follows one episode of all environments."""
+
+    def collect_rollouts(self, env: VecEnv, callback: BaseCallback, rollout_buffer: RolloutBuffer, n_rollout_steps: int) -> bool:
+        """Run the episodes, and replace the rollout buffer by one with the decisions that took effect."""
+        self.policy.set_training_mode(False)
+        callback.on_rollout_start()
+        decided, request_rewards, job_rewards = self._run_episodes(cast(TauEnv, cast(SB3VecEnv, env).env))
+        kept = last_of_rounds(decided.env, decided.round)
+        decided = Decided._make(array[kept] for array in decided)
+        if not self.num_timesteps:  # the last layer is still zero, so no probability changes
+            standardise(self.policy, _tensors(decided.state, decided.candidates, decided.mask))
+        self.num_timesteps += request_rewards.size
+        self.rollout_buffer = self._buffer_of(decided, group_advantages(request_rewards, job_rewards)[decided.request, decided.env])
+        self.batch_size = -(-len(kept) // NUM_MINIBATCHES)
+        callback.on_rollout_end()
+        return callback.on_step()
+
+    def _run_episodes(self, env: TauEnv) -> tuple[Decided, NDArray[np.float64], NDArray[np.float64]]:
+        """All decisions, the rewards for requests [R, N], and those for the job [N]."""
+        features, _ = env.reset(seed=int(np.random.default_rng([self.seed or 0, self.num_timesteps]).integers(2**32)))
+        parts: list[Decided] = []
+        request_rewards: list[NDArray[np.float64]] = []
+        job_rewards = np.zeros(env.num_envs)
+        while True:
+            actions = np.zeros(env.num_envs, np.int64)
+            due = env.job_row("tau_due").nonzero()[0]
+            if len(due):
+                seen = [features[name][due] for name in ("state", "candidates", "mask")]
+                with torch.no_grad():
+                    distribution = self.policy.get_distribution(_tensors(*seen))
+                    drawn = distribution.sample()
+                    log_probability = distribution.log_prob(drawn).numpy()
+                actions[due] = drawn.numpy()
+                where = (due, np.full(len(due), len(request_rewards)), env.job_row("num_rounds")[due].astype(np.int64))
+                parts.append(Decided._make([*seen, actions[due], log_probability, *where]))
+            features, rewards, terminated, _, infos = env.step(actions)
+            request_rewards.append(rewards - infos["job_reward"])
+            job_rewards += infos["job_reward"]
+            if terminated.any():
+                return Decided._make(map(np.concatenate, zip(*parts, strict=True))), np.array(request_rewards), job_rewards
+
+    def _buffer_of(self, decided: Decided, advantages: NDArray[np.float64]) -> DictRolloutBuffer:
+        buffer = DictRolloutBuffer(len(advantages), cast(Any, self.observation_space), self.action_space, device=self.device)
+        for name, array in buffer.observations.items():
+            array[:, 0] = getattr(decided, name)
+        buffer.actions[:, 0, 0] = decided.action
+        buffer.log_probs[:, 0] = decided.log_probability
+        buffer.advantages[:, 0] = advantages
+        buffer.full = True
+        return buffer
+
+
+def _tensors(*arrays: NDArray[Any]) -> dict[str, torch.Tensor]:
+    return {name: torch.from_numpy(array).float() for name, array in zip(("state", "candidates", "mask"), arrays, strict=True)}

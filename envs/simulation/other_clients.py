@@ -1,0 +1,24 @@
+"""The clients of a training job other than the device with the requests.  A round waits for the last of their updates."""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.node.config import node_name
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.emulated_link import draw_rates
+from drlctl.runtime.transport.tcp_model import sent_at_s
+
+
+class OtherClients:
+    """Those of one episode.  They have no requests, and each has an uplink with rates of its own, as on the nodes."""
+
+    def __init__(self, uplink: LinkConfig, num_clients: int, seed: int, zero_s: float) -> None:
+        """`num_clients` includes the device with the requests."""
+        drawn = (draw_rates(uplink.rate, seed, f"uplink:{node_name('device', index)}", "up", zero_s) for index in range(1, num_clients))
+        self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
+        self._delay_s = uplink.delay_s
+
+    def last_arrival_s(self, num_bytes: float, at_s: float) -> float:
+        """When the edge has all their updates, if they send them at `at_s`; -inf without other clients."""
+        return max((sent_at_s(trace, rates, num_bytes, at_s) for trace, rates in self._uplinks), default=-math.inf) + self._delay_s
