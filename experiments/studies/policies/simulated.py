@@ -134,7 +134,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     policy = cast(BatchPolicy, decider)
     sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))
     job = sim.cost_model.job
-    if rule is None and isinstance(policy, TauRule) and (tau is None or tau.rule == "decided"):
+    if rule is None and isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
         rule = policy
     columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
     job_cost = np.zeros((1, len(seeds), 1))

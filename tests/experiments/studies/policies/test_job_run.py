@@ -9,6 +9,7 @@ import pytest
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
@@ -29,6 +30,7 @@ from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import job_grid
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile
+from tests.agents.bundles import make_bundle
 from tests.envs.jobs import with_job
 from tests.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
 from tests.envs.simulation.compiled.test_job_view import BESIDE
@@ -128,6 +130,16 @@ def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
     of_job = [{name: one.mean(term_column(TRAINING_TERM)) for name, one in each.results.items()} for each in (compiled, events)]
     assert of_job[0] == pytest.approx(of_job[1], rel=0.02)
     assert all(each["fixed"] not in (each["decreasing"], each["threshold"]) for each in of_job)
+
+
+@pytest.mark.slow
+def test_a_bundle_that_decides_no_tau_runs_beside_a_job() -> None:
+    """The job keeps its first tau, as with a heuristic."""
+    scenario, profile = problem()
+    learned = BundlePolicy(make_bundle())
+    simulated = simulate(scenario, profile, {"learned": [learned]}, SEEDS, learned)
+    assert simulated.simulator == "compiled"
+    assert simulated.results["learned"].mean(term_column(TRAINING_TERM)) < 0
 
 
 def test_a_system_without_a_job_has_no_rule_to_follow() -> None:
