@@ -1,4 +1,4 @@
-"""What a changing tau saves over the best fixed one: in hindsight, by the agent, and by three tuned rules.  SIMULATED.
+"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by three tuned rules.  SIMULATED.
 
     python -m benchmarks.tau                              # the scenario rush-hours, with three trainings
     python -m benchmarks.tau --traces KNOWN.jsonl NEW.jsonl   # measured uplinks: train and tune on the first file, test on the second
