@@ -39,8 +39,8 @@ class TruePresent(EpisodeBatch):
     def observe(self) -> RawState:
         raw = super().observe()
         envs = self.worlds.envs
-        edge = envs["workers"][:, EDGE]
-        up = envs["hops"][:, UPLINK]["up"]
+        edge = self.worlds.nodes[:, EDGE]
+        up = self.worlds.hops[:, UPLINK]["up"]
         cell = ((envs["now_s"] - envs["zero_s"]) / GRID_S).astype(np.int64) % up["num_rates"]
         raw.uplink_rate_bytes_per_s = self.worlds.rates[up["first_rate"] + cell]
         raw.edge_backlog_s = np.where(np.isfinite(edge["done_at_s"]), edge["waiting_s"] + edge["done_at_s"] - envs["now_s"], 0.0)

@@ -69,7 +69,8 @@ def make_live_devices(
 ) -> list[OffloadEnv]:
     """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a common edge and cloud.
 
-    Arguments and errors as for `make_live`.  Step each environment in its own thread.  Closing the first closes them all.
+    Arguments and errors as for `make_live`.  Step each environment in its own thread.  With the same seed for all, they run the
+    episode of the simulators.  Closing the first closes them all.
     """
     scenario, profile = resolve(scenario, profile)
     cost_model = catalogued(scenario, profile, "validation")

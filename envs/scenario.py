@@ -141,6 +141,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return self.fit.data.num_clients if self.job is not None else self.topology.num_devices
 
     @property
+    def num_requests(self) -> int:
+        """Number of requests in an episode, of all devices."""
+        return self.topology.num_devices * self.workload.num_requests
+
+    @property
     def models(self) -> tuple[str, ...]:
         """All models that the nodes serve, beginning with the workload's."""
         return (self.model, *self.other_models)

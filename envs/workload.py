@@ -1,6 +1,7 @@
 """Workloads: the arrivals and inputs of requests, and the background load on the edge.
 
 All functions are deterministic in (config, seed).  So live and simulated episodes with the same seed have the same requests.
+An episode has R requests of each of its devices.  Request k of device d has the id d * R + k.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """
 
     num_requests: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 300
-    """Requests in an episode. In a live comparison, `evaluation.num_requests` replaces it."""
+    """Requests of each device in an episode. In a live comparison, `evaluation.num_requests` replaces it."""
     rate_per_s: Positive = 10.0
     """Mean arrival rate in a calm period."""
     burst_rate_per_s: Positive = 10.0
@@ -74,10 +75,10 @@ def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
 
 
 class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
-    """The requests of one episode."""
+    """The requests of one device in an episode, or those of all devices, by id."""
 
     arrival_s: np.ndarray
-    """float64 [R], rising, from the episode's start."""
+    """float64 [R], from the episode's start, rising for each device."""
     example: np.ndarray
     """int64 [R], index of the input picture in the split."""
     perturbed: np.ndarray
@@ -86,10 +87,17 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
 
 _REQUEST_SALT = 11
 _BACKGROUND_SALT = 12
+_DEVICE_SALT = 14
 
 
-def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> DrawnRequests:
-    """Draw the arrivals and inputs of an episode."""
+def device_seed(seed: int, device: int) -> int:
+    """The seed of a device in the episode of this seed.  The first device has the episode's."""
+    return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31)) if device else seed
+
+
+def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: int = 0) -> DrawnRequests:
+    """Draw the arrivals and inputs of a device in the episode of this seed."""
+    seed = device_seed(seed, device)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _REQUEST_SALT])
     arrival_s = modulated_arrivals(
         rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
@@ -99,6 +107,12 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int) -> Drawn
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
         perturbed=draw_perturbed(config.inputs, seed, config.num_requests),
     )
+
+
+def draw_all_requests(config: WorkloadConfig, seed: int, num_examples: int, num_devices: int) -> DrawnRequests:
+    """Draw the requests of all devices."""
+    drawn = [draw_requests(config, seed, num_examples, device) for device in range(num_devices)]
+    return DrawnRequests(**{name: np.concatenate([getattr(one, name) for one in drawn]) for name in DrawnRequests.__struct_fields__})
 
 
 BACKGROUND_ID = 1 << 49

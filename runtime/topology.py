@@ -148,8 +148,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Link between device and edge."""
     wan: LinkConfig = LinkConfig(emulated=False)
     """Link between edge and cloud."""
-    num_devices: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
-    """Devices that have requests. Each has its own controller, and its own draw of the workload."""
+    num_devices: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 1
+    """Devices that have requests. Each has its own uplink and its own draw of the workload. The requests of all of them count."""
     num_edges: Annotated[int, msgspec.Meta(ge=1, le=16)] = 1
     """Edges. Devices are attached to them in turn."""
     neighbour: LinkConfig = LinkConfig(emulated=False)

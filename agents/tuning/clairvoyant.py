@@ -47,10 +47,11 @@ def clairvoyant_actions(
 
     It does not know which answers will be wrong, only how likely that is.
     `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
-    event-driven simulator models, or with a training job.
+    event-driven simulator models, or with a training job or several devices.
     """
-    if reasons := (*event_driven_features(scenario), *(["a training job"] if scenario.job is not None else [])):
-        raise InvalidConfig(f"the clairvoyant bound needs a scenario for the compiled simulator, but {scenario.name} has {reasons[0]}")
+    others = {"a training job": scenario.job is not None, "several devices": scenario.topology.num_devices > 1}
+    if reasons := (*event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
+        raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
     cost_model = catalogued(scenario, profile, split, decisions)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)

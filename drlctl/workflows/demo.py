@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import multiprocessing
 import time
 from collections.abc import Iterator
@@ -103,7 +102,7 @@ def quickened(scenario: Scenario) -> Scenario:
     """The scenario with little training and one short live episode per policy, to see that it works."""
     training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, training_steps(scenario)))
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
-    seeds = scenario.evaluation.seeds[: scenario.topology.num_devices]
+    seeds = scenario.evaluation.seeds[:1]
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
     job = scenario.job
     if job is not None:
@@ -177,8 +176,7 @@ def learn_and_simulate(
 def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, summary: Summary, folder: RunFolder) -> Summary:
     """Run the first of the simulated episodes live: the bundle in a daemon, `drlctl serve`, and the cheapest heuristics."""
     names = heuristics_among(summary.policies, LEARNED)[:NUM_LIVE_RULES]
-    num_devices = evaluated.topology.num_devices
-    num_episodes = min(len(evaluated.evaluation.seeds), num_devices * math.ceil(NUM_LIVE_EPISODES / num_devices))
+    num_episodes = min(len(evaluated.evaluation.seeds), NUM_LIVE_EPISODES)
     seeds = summary.seeds[:num_episodes]
     evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
     scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)

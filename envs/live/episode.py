@@ -48,10 +48,10 @@ class _Question(NamedTuple):
 
 
 class LiveEpisode:
-    """The schedule and the progress of a running episode.  `waits`: whether the workload waits for a late agent."""
+    """The schedule and the progress of a running episode.  `device`: its index.  `waits`: whether the workload waits for a late agent."""
 
-    def __init__(self, scenario: Scenario, seed: int, number: int, num_examples: int, *, waits: bool = False) -> None:
-        self.requests = draw_requests(scenario.workload, seed, num_examples)
+    def __init__(self, scenario: Scenario, seed: int, number: int, num_examples: int, *, device: int = 0, waits: bool = False) -> None:
+        self.requests = draw_requests(scenario.workload, seed, num_examples, device)
         self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
         self.seed = seed
         self.number = number

@@ -78,16 +78,18 @@ class LiveSystem:
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
         other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False, waits: bool = False,
+        index: int = 0,
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
         `edge_address` receives the background load; empty for none.  `insecure`: as in Context.
         `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
-        `waits`: the workload waits for an agent that is late.
+        `waits`: the workload waits for an agent that is late.  `index`: of the device, which has its own requests in each episode.
         """
         tiers = map(scenario.topology.tier, TIERS)
         self._is_guest = is_guest
         self._waits = waits
+        self._index = index
         self._fresh = is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
         self.scenario = scenario
         self.job = job
@@ -146,7 +148,7 @@ class LiveSystem:
             self._raise_if_failed()
             self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
             self._episode = self._started_seed = None  # an abandoned episode sends no more requests
-        episode = LiveEpisode(self.scenario, seed, self._number, len(self._examples.labels), waits=self._waits)
+        episode = LiveEpisode(self.scenario, seed, self._number, len(self._examples.labels), device=self._index, waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
             self._restart_other_clients(self.job, seed)
@@ -421,7 +423,9 @@ def launch_live(
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
         for index in range(1, scenario.topology.num_devices):
             address = nodes.addresses[node_name("device", index)]
-            other_devices.append(LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile, waits=waits))
+            other_devices.append(
+                LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile, waits=waits, index=index)
+            )
         return LiveSystem(
             scenario,
             nodes.device_address,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from drlctl.runtime.node.config import node_name
+from drlctl.runtime.node.emulation import trace_name
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.tcp_model import sent_at_s
@@ -15,7 +16,8 @@ class OtherClients:
 
     def __init__(self, uplink: LinkConfig, num_clients: int, seed: int, zero_s: float) -> None:
         """`num_clients` includes the device with the requests."""
-        drawn = (draw_rates(uplink.rate, seed, f"uplink:{node_name('device', index)}", "up", zero_s) for index in range(1, num_clients))
+        names = (trace_name("uplink", "device", node_name("device", index)) for index in range(1, num_clients))
+        drawn = (draw_rates(uplink.rate, seed, name, "up", zero_s) for name in names)
         self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
         self._delay_s = uplink.delay_s
 

@@ -1,6 +1,6 @@
 """Features of a scenario that the simulators do not model.
 
-    compiled       models queues, links, outages, hedging, background load, codecs, exits, input difficulty, the radio and a training job
+    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, difficulty, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
@@ -24,8 +24,6 @@ from drlctl.runtime.transport.codecs import is_lossless
 def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _of_tier(scenario, tier)]
-    if scenario.topology.num_devices > 1:
-        features.append("num_devices (other devices' requests)")
     if _hands_over(scenario):
         features.append("edge.handover (requests that another edge computes)")
     if scenario.topology.distribute:
@@ -116,7 +114,8 @@ def _without_weight(tenant: TenantConfig) -> TenantConfig:
 def _most_waiting(scenario: Scenario, tier: Tier) -> int:
     """Largest number of requests that can wait at a tier.  Background load is unlimited, so then it is the default limit."""
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
-    return TierConfig().max_waiting if tier == "edge" and has_background else min(scenario.topology.max_in_flight, TierConfig().max_waiting)
+    in_flight = scenario.topology.max_in_flight * (1 if tier == "device" else scenario.topology.num_devices)
+    return TierConfig().max_waiting if tier == "edge" and has_background else min(in_flight, TierConfig().max_waiting)
 
 
 def _hands_over(scenario: Scenario) -> bool:

@@ -34,6 +34,7 @@ def _term(term: str) -> Callable[[Record], float | None]:
 
 COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "cost": lambda record: record.cost,
+    "device": lambda record: record.device,
     "arrival_s": lambda record: record.arrival_s,
     "latency_s": lambda record: max(record.latency_s, record.deadline_s) if record.failed else record.latency_s,
     "miss": lambda record: record.missed,

@@ -73,6 +73,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     thinking_p50_s: float | None
     fallbacks: int | None
     handed_over_fraction: float | None
+    worst_device_cost: float | None = None
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,6 +118,18 @@ def accuracy(results: Results) -> float | None:
     return float(right.sum() / num_requests) if has_labels else None
 
 
+def worst_device_cost(results: Results) -> float | None:
+    """The highest mean cost of a device in an episode, as a mean over the episodes.  None with one device."""
+    if len(np.unique(results.known("device"))) < 2:
+        return None
+    costs, devices = (results.columns[name].reshape(-1, results.columns[name].shape[2]) for name in ("cost", "device"))
+    worst = []
+    for cost, device, is_known in zip(costs, devices, ~np.isnan(costs), strict=True):
+        _, indices, counts = np.unique(device[is_known], return_inverse=True, return_counts=True)
+        worst += [(np.bincount(indices, cost[is_known]) / counts).max()] if len(counts) else []
+    return float(np.mean(worst))
+
+
 def _over(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
     """A figure of the known values of a column; None if there are none."""
     return lambda results: kind(reduce(values)) if len(values := results.known(column)) else None
@@ -133,6 +146,10 @@ def _count(column: str) -> Callable[[Results], float | None]:
 METRICS: tuple[Metric, ...] = (
     Metric(key="requests", name="requests", compute=lambda results: len(results.known("cost")), better="neither", shown_in=()),
     Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean("cost"), shown_in=("policies",)),
+    Metric(
+        key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=worst_device_cost,
+        meaning="the highest mean cost of one device in an episode, as a mean over the episodes", shown_in=("policies",),
+    ),
     Metric(
         key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_over("latency_s", np.median),
         meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",

@@ -30,6 +30,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     request_id: int
+    """Among the requests of all devices (envs/workload.py)."""
+    device: int = 0
+    """Index of its device."""
     arrival_s: float
     """Planned arrival since the start of the episode; the same for every policy."""
     example: int | None = None

@@ -14,11 +14,11 @@ import msgspec
 
 from drlctl.agents.policy import Policy
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.system import SharedSystem, System
+from drlctl.envs.system import System
 from drlctl.experiments.results.records import Record, RecordWriter, SystemKind
 from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import EvaluatedPolicy, run_side_by_side
-from drlctl.runtime.errors import DrlctlError, InvalidInput
+from drlctl.experiments.running.rollout import EvaluatedPolicy, run_on_all_devices
+from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.progress import Progress, between, silent
@@ -42,27 +42,20 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def for_evaluation(scenario: Scenario) -> Scenario:
-    """The scenario with the episode length of its evaluation.  Evaluations and their systems need this one.
-
-    Raises InvalidInput if the number of seeds is no multiple of the number of devices, which run different seeds at the same time.
-    """
-    num_seeds = len(scenario.evaluation.seeds)
-    num_devices = scenario.topology.num_devices
-    if num_seeds % num_devices:
-        raise InvalidInput(f"{num_devices} devices run different seeds: give a multiple of {num_devices} seeds, got {num_seeds}")
+    """The scenario with the episode length of its evaluation.  Evaluations and their systems need this one."""
     workload = msgspec.structs.replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
     return msgspec.structs.replace(scenario, workload=workload)
 
 
-def schedule(names: Sequence[str], seeds: Sequence[int], num_devices: int = 1) -> list[tuple[str, tuple[int, ...]]]:
-    """Turns in order: (policy, seeds that run at the same time).
+def schedule(names: Sequence[str], seeds: Sequence[int]) -> list[tuple[str, int]]:
+    """Turns in order: (policy, seed).
 
-    All policies run on the first seeds, then on the next ones.  The policy that begins changes from round to round.
+    All policies run on the first seed, then on the next one.  The policy that begins changes from round to round.
     """
     turns = []
-    for index in range(0, len(seeds), num_devices):
+    for index, seed in enumerate(seeds):
         shift = index * len(names) // len(seeds)
-        turns += [(name, tuple(seeds[index : index + num_devices])) for name in [*names[shift:], *names[:shift]]]
+        turns += [(name, seed) for name in [*names[shift:], *names[:shift]]]
     return turns
 
 
@@ -81,7 +74,7 @@ class EpisodeRunner:
     ) -> None:
         """`scenario` comes from `for_evaluation`.  Raises what `make_system` raises."""
         self.system_kind = system_kind
-        self._num_requests = scenario.workload.num_requests
+        self._num_requests = scenario.num_requests
         self._annotator = Annotator(run, scenario, system_kind, sources or RecordSources())
         self._fallback = fallback
         self._make_system = make_system
@@ -89,30 +82,25 @@ class EpisodeRunner:
         self._broken: Exception | None = None
 
     def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
-        """Run the episodes of a turn.  Returns their records, or the error if they failed.  `awake`: see `Record.kept_awake`."""
-        text = f"{self.system_kind}: {turn.name}, seed {turn.seeds[0]}{note}"
+        """Run the episode of a turn.  Returns its records, or the error if it failed.  `awake`: see `Record.kept_awake`."""
+        text = f"{self.system_kind}: {turn.name}, seed {turn.seed}{note}"
         meter = StealMeter()
         try:
-            episodes = run_side_by_side(
+            episode = run_on_all_devices(
                 self._running(),
                 turn.policy,
-                turn.seeds,
+                turn.seed,
                 num_requests=self._num_requests,
                 fallback=self._fallback,
                 count=lambda num_ended: progress(text, num_ended / self._num_requests),
             )
-            records = [record for episode in episodes for record in self._annotator.records(episode)]
+            records = self._annotator.records(episode)
         except Exception as exc:  # systems and policies may raise anything; the other episodes go on
-            logger.warning("%s, seeds %s: episode failed: %s", turn.name, turn.seeds, exc, exc_info=not isinstance(exc, DrlctlError))
+            logger.warning("%s, seed %d: episode failed: %s", turn.name, turn.seed, exc, exc_info=not isinstance(exc, DrlctlError))
             self._discard()
             return f"{type(exc).__name__}: {exc}"
         steal = meter.fraction() if self.system_kind == "live" else None
         return [msgspec.structs.replace(record, policy=turn.name, host_steal=steal, kept_awake=awake) for record in records]
-
-    @property
-    def num_devices(self) -> int:
-        """Number of episodes that can run at the same time."""
-        return 1 + len(self._system.other_devices) if isinstance(self._system, SharedSystem) else 1
 
     def _discard(self) -> None:
         """Close the running system, if there is one.  An error in closing it is logged."""
@@ -145,14 +133,13 @@ class EpisodeRunner:
 
 
 class Turn(NamedTuple):
-    """One episode, or several that run at the same time."""
+    """One episode of one policy."""
 
     runner: EpisodeRunner
     name: str
     """The policy in the records."""
     policy: EvaluatedPolicy
-    seeds: tuple[int, ...]
-    """One for each device that takes part."""
+    seed: int
 
 
 def evaluate(
@@ -170,15 +157,12 @@ def evaluate(
 ) -> Evaluation:
     """Run `scenario`, which comes from `for_evaluation`, once per policy and seed, as `run_turns` does.
 
-    A system with several devices runs several seeds at the same time, all with the same policy.  The scenario's evaluation section
-    limits the repeated episodes, and decides whether the processors are kept awake.
+    The scenario's evaluation section limits the repeated episodes, and decides whether the processors are kept awake.
     Raises what the first call of `make_system` raises, and the writer's OSError.
     """
     runner = EpisodeRunner(scenario, make_system, run=run, system_kind=system_kind, sources=sources, fallback=fallback)
     with runner:
-        turns = [
-            Turn(runner, name, policies[name], together) for name, together in schedule(list(policies), list(seeds), runner.num_devices)
-        ]
+        turns = [Turn(runner, name, policies[name], seed) for name, seed in schedule(list(policies), list(seeds))]
         rules = scenario.evaluation
         return run_turns(turns, max_repeats=rules.max_repeats, keep_awake=rules.keep_awake, writer=writer, progress=progress)
 
@@ -215,7 +199,7 @@ def run_turns(
             for index, turn in enumerate(turns):
                 first = turn.runner.run(turn, between(progress, index / len(turns), (index + 1) / len(turns)), awake=awake)
                 if isinstance(first, str):
-                    failures += [EpisodeFailure(policy=turn.name, seed=seed, error=first) for seed in turn.seeds]
+                    failures.append(EpisodeFailure(policy=turn.name, seed=turn.seed, error=first))
                 elif max_repeats and is_disturbed(_steal(first)):
                     disturbed.append((turn, first))
                 else:

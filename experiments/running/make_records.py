@@ -11,7 +11,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TRAINING_TERM, JobProgress, cost_terms, job_price
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import DrawnRequests, draw_requests
+from drlctl.envs.workload import DrawnRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.placement import placement
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
@@ -56,7 +56,8 @@ class Annotator:
 
     def records(self, episode: PlayedEpisode) -> list[Record]:
         """One record per outcome, in the order of request ids.  Raises SystemFailure for an outcome of an unknown request."""
-        requests = draw_requests(self._scenario.workload, episode.seed, self._sources.num_examples or 1)
+        scenario = self._scenario
+        requests = draw_all_requests(scenario.workload, episode.seed, self._sources.num_examples or 1, scenario.topology.num_devices)
         replayer = self._sources.replayer
         simulated = replay_episode(replayer, episode) if replayer is not None else {}
         outcomes = sorted(episode.outcomes, key=lambda outcome: outcome.request_id)
@@ -79,6 +80,7 @@ class Annotator:
             system=self._system,
             policy=episode.policy,
             seed=episode.seed,
+            device=outcome.request_id // self._scenario.workload.num_requests,
             arrival_s=float(requests.arrival_s[outcome.request_id]),
             example=int(requests.example[outcome.request_id]) if self._sources.num_examples else None,
             decision=decision,

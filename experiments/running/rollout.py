@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, runtime_checkable
 
@@ -12,8 +12,10 @@ import msgspec
 
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
 from drlctl.envs.observation_batch import RawState
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import JobReport, SharedSystem, System, SystemStep, TrainingSystem
+from drlctl.envs.workload import device_seed
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
@@ -84,8 +86,9 @@ def run_episode(
     num_requests: int | None = None,
     fallback: Policy | None = None,
     count: Callable[[int], None] | None = None,
+    device: int = 0,
 ) -> PlayedEpisode:
-    """Run one episode.
+    """Run one episode.  `device`: the index of the system's device, so that policies on several draw different random numbers.
 
     `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
     Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, InvalidInput for a remote
@@ -94,11 +97,12 @@ def run_episode(
     tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
     rule = policy.rule if isinstance(policy, WithTau) else None
-    if rule is not None:
-        rule.reset(seed)
+    for own in (decider, rule, fallback):
+        if own is not None and not isinstance(own, RemotePolicy):
+            own.reset(device_seed(seed, device))
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
-    step: SystemStep | None = _reset(system, decider, seed, fallback, tau)
+    step: SystemStep | None = _reset(system, decider, seed, tau)
     while step is not None:
         _collect(step, outcomes)
         if isinstance(decider, LearningPolicy):
@@ -122,48 +126,80 @@ def run_episode(
     return PlayedEpisode(policy=policy.name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, tau=tau, job=report)
 
 
-def run_side_by_side(
+def run_on_all_devices(
     system: System,
     policy: EvaluatedPolicy,
-    seeds: Sequence[int],
+    seed: int,
     *,
-    num_requests: int | None = None,
+    num_requests: int,
     fallback: Policy | None = None,
     count: Callable[[int], None] | None = None,
-) -> list[PlayedEpisode]:
-    """Run one episode per seed at the same time, each on its own device, with the same policy.
+) -> PlayedEpisode:
+    """Run one episode with `num_requests` on all devices together, each with a copy of the policy.
 
-    `system` runs the first seed, which `count` follows; the devices beside it run the others (SharedSystem).
-    Returns and raises as `run_episode`.  An error in one episode is raised after the others have ended.
-    Raises InvalidInput for more seeds than devices.
+    A simulator has all devices.  Live ones are systems of their own (SharedSystem), and each runs in a thread.
+    Returns and raises as `run_episode`, with the request ids of envs/workload.py.  An error is raised after all devices have ended.
     """
+    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
+        policy = _for_each_device(policy, system.scenario)
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
-    if len(seeds) > len(devices):
-        raise InvalidInput(f"{len(seeds)} episodes at the same time need as many devices; the system has {len(devices)}")
+    if len(devices) == 1:
+        return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, count=count)
+    num_each = num_requests // len(devices)
+    copies = [copy.deepcopy((policy, fallback)) for _ in devices]  # policies reuse arrays
 
     def run_one(index: int) -> PlayedEpisode:
-        own, spare = (policy, fallback) if index == 0 else copy.deepcopy((policy, fallback))  # policies reuse arrays
-        return run_episode(devices[index], own, seeds[index], num_requests=num_requests, fallback=spare, count=None if index else count)
+        own, spare = copies[index]
+        count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
+        return run_episode(devices[index], own, seed, num_requests=num_each, fallback=spare, count=count_all, device=index)
 
-    if len(seeds) == 1:
-        return [run_one(0)]
-    with ThreadPoolExecutor(len(seeds)) as pool:
-        return list(pool.map(run_one, range(len(seeds))))
+    with ThreadPoolExecutor(len(devices)) as pool:
+        parts = list(pool.map(run_one, range(len(devices))))
+    outcomes = [
+        msgspec.structs.replace(outcome, request_id=index * num_each + outcome.request_id)
+        for index, part in enumerate(parts)
+        for outcome in part.outcomes
+    ]
+    choices = {index * num_each + number: choice for index, part in enumerate(parts) for number, choice in part.choices.items()}
+    return msgspec.structs.replace(parts[0], outcomes=tuple(outcomes), choices=choices)
 
 
-def _reset(system: System, policy: Policy | RemotePolicy, seed: int, fallback: Policy | None, tau: TauSpec | None) -> SystemStep:
+class _CopyForEachDevice:
+    """Copies of a policy with a memory.  Each knows only the requests of its own device."""
+
+    def __init__(self, policy: Policy, scenario: Scenario) -> None:
+        self.name = policy.name
+        self._copies = [copy.deepcopy(policy) for _ in range(scenario.topology.num_devices)]
+        self._num_each = scenario.workload.num_requests
+
+    def reset(self, seed: int) -> None:
+        for device, policy in enumerate(self._copies):
+            policy.reset(device_seed(seed, device))
+
+    def decide(self, observation: Observation) -> Decision:
+        return self._copies[observation.request_id // self._num_each].decide(observation)
+
+    def observe(self, outcome: Outcome) -> None:
+        if isinstance(policy := self._copies[outcome.request_id // self._num_each], LearningPolicy):
+            policy.observe(outcome)
+
+
+def _for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
+    """Policies that decide many requests at once have no memory, so all devices can use the same."""
+    return policy if isinstance(policy, RemotePolicy | WithTau) or is_batched(policy) else _CopyForEachDevice(policy, scenario)
+
+
+def is_batched(policy: Policy | RemotePolicy) -> bool:
+    """Whether it is a BatchPolicy that needs no outcomes."""
+    return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
+
+
+def _reset(system: System, policy: Policy | RemotePolicy, seed: int, tau: TauSpec | None) -> SystemStep:
     if isinstance(policy, RemotePolicy):
         hosted = _hosted(system)
         rule = {} if tau is None else {"tau": tau}
         step = hosted.reset(seed, controller=policy.endpoint, **rule)
         return step if step.outcomes else hosted.wait()  # later, an empty step ends the episode
-    policy.reset(seed)
-    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
-        for_others = copy.deepcopy(policy)
-        for_others.reset(seed=0)
-        system.decide_for_others(for_others.decide)
-    if fallback is not None:
-        fallback.reset(seed)
     if tau is None:
         return system.reset(seed)
     if not isinstance(system, TrainingSystem):

@@ -128,10 +128,15 @@ def node_name(tier: Tier, index: int) -> str:
     return tier if index == 0 else f"{tier}-{index}"
 
 
+def edge_of(device: int, topology: Topology) -> int:
+    """The index of a device's edge. Devices are attached to the edges in turn."""
+    return device % topology.num_edges
+
+
 def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     """The nodes of a topology from the cloud down, with the settings of `device`. They name each other by names in place of addresses.
 
-    Devices are attached to the edges in turn. Edges are neighbours if the topology lets them offload work.
+    Edges are neighbours if the topology lets them offload work.
     """
     edges = [node_name("edge", index) for index in range(device.topology.num_edges)]
     server = msgspec.structs.replace(device, controller="", bundle="", cost_model="")
@@ -139,5 +144,5 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     for name in edges:
         neighbours = tuple(other for other in edges if other != name and device.topology.edge.handover is not None)
         configs.append(msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud", neighbours=neighbours))
-    devices = [msgspec.structs.replace(device, name=node_name("device", n), upstream=edges[n % len(edges)]) for n in range(num_devices)]
-    return configs + devices
+    upstreams = {node_name("device", index): edges[edge_of(index, device.topology)] for index in range(num_devices)}
+    return configs + [msgspec.structs.replace(device, name=name, upstream=upstream) for name, upstream in upstreams.items()]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from drlctl.runtime.messages import EpisodeStarted, OfferQuery, Ping, ResumeEpisode, StartEpisode
+from drlctl.runtime.messages import EpisodeStarted, OfferQuery, Ping, ResumeEpisode, StartEpisode, Tier
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.events import ConnectionChanged, Received, RestartLinks, Send
 from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S
@@ -20,7 +20,7 @@ from drlctl.runtime.transport.emulated_link import EmulatedLink
 from drlctl.runtime.transport.link_rates import check_rate
 from drlctl.runtime.transport.tcp_model import Line
 
-_ABOVE = {"device": "uplink", "edge": "wan"}
+LINK_ABOVE = {"device": "uplink", "edge": "wan"}
 _BELOW = {"edge": "uplink", "cloud": "wan"}
 
 
@@ -40,7 +40,7 @@ class EmulatedLinks:
     def __init__(self, config: NodeConfig, overheads_s: Mapping[str, float] | None = None) -> None:
         self._config = config
         self._overheads_s = dict.fromkeys(("uplink", "wan", "neighbour"), 0.0) | dict(overheads_s or {})
-        self._above = _ABOVE.get(config.tier, "")
+        self._above = LINK_ABOVE.get(config.tier, "")
         self.up = self._outward(self._above) if self._above else None
         """The link to the node above; None if it is real."""
         self._beside = {address.encode(): link for address in config.neighbours if (link := self._outward("neighbour")) is not None}
@@ -58,7 +58,7 @@ class EmulatedLinks:
     def _outward(self, kind: str) -> EmulatedLink | None:
         config = self._config
         link = self._emulated(kind)
-        trace = kind if config.name == config.tier else f"{kind}:{config.name}"
+        trace = trace_name(kind, config.tier, config.name)
         return EmulatedLink(link.rate, line_of(link), trace, "up", config.topology.telemetry_period_s) if link is not None else None
 
     def received(self, event: Received) -> None:
@@ -113,6 +113,11 @@ class EmulatedLinks:
             and peer.connection.next_tick_at_s <= at_s
             and link.is_moving(self._config.topology.silence_s, at_s)
         ]
+
+
+def trace_name(kind: str, tier: Tier, node: str) -> str:
+    """The name of a node's traces on a kind of link. Each node has its own."""
+    return kind if node == tier else f"{kind}:{node}"
 
 
 def line_of(link: LinkConfig) -> Line:

@@ -34,15 +34,21 @@ class EpisodeStarts:
         """Restart the client's emulated links, and forward the start to the node above and to the reachable neighbours.
 
         A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
+        Devices that start the same episode together share one measurement of the links, so that a fleet does not fill them with probes.
         """
         client.epoch_s = at_s + start.starts_in_s
         connections = self._onward(client)
+        is_measured = any(other.seed == start.seed for number, other in self._starts.items() if number != client.number)
         self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
         passed_on = msgspec.structs.replace(start, client=client.number)
         out: list[Instruction] = [_restart_links(client, start.seed, connections)]
         for connection in connections:
-            connection.restart(client.number, is_guest=start.is_guest)
-            out += [connection.control(passed_on), connection.probe(at_s)]
+            if is_measured and not connection.estimate.is_current:
+                connection.forget_transfers(client.number)
+                out.append(connection.control(passed_on))
+            else:
+                connection.restart(client.number, is_guest=start.is_guest)
+                out += [connection.control(passed_on), connection.probe(at_s)]
         return out
 
     def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:

@@ -133,19 +133,31 @@ def _link_salt(link: str) -> int:
 def _cellular(config: CellularRate, rng: np.random.Generator, num: int) -> np.ndarray:
     decay = math.exp(-GRID_S / config.memory_s)
     noise = rng.standard_normal(num) * math.sqrt(1 - decay**2)
-    log_rate = list[float]()
-    level = rng.standard_normal()
-    for shock in noise.tolist():
-        level = decay * level + shock
-        log_rate.append(level)
-    fading = list[bool]()
-    state = False
-    leave = {False: GRID_S / config.fade_every_s, True: GRID_S / config.fade_s}
-    for chance in rng.random(num).tolist():
-        state = state != (chance < leave[state])
-        fading.append(state)
-    rates: np.ndarray = config.median_bytes_per_s * np.exp(config.sigma * np.array(log_rate)) * np.where(fading, config.fade_factor, 1.0)
+    log_rate = _decaying_sums(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
+    fading = _fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
+    rates: np.ndarray = config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
     return rates
+
+
+def _decaying_sums(values: np.ndarray, decay: float) -> np.ndarray:
+    """sums[k] = decay * sums[k - 1] + values[k].  Each pass doubles the number of values in a sum (Hillis and Steele, CACM 1986)."""
+    sums = values.copy()
+    shift = 1
+    while shift < len(sums):
+        sums[shift:] += decay**shift * sums[:-shift]
+        shift *= 2
+    return sums
+
+
+def _fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndarray:
+    """Whether each step is in a fade.  One begins or ends at a step whose chance is below the limit for that."""
+    changes = np.zeros(len(chances), np.bool_)
+    is_fading = False
+    for step in np.flatnonzero(chances < max(begin_below, end_below)).tolist():
+        if chances[step] < (end_below if is_fading else begin_below):
+            changes[step] = True
+            is_fading = not is_fading
+    return np.logical_xor.accumulate(changes)
 
 
 def _replay(config: TraceRate, rng: np.random.Generator, num: int) -> np.ndarray:

@@ -145,7 +145,7 @@ def _run_group(group: list[Technique], profile: Profile, run: str, writer: Recor
         off_runner = stack.enter_context(_runner(off, profile, run))
         on_runner = off_runner if on == off else stack.enter_context(_runner(on, profile, run))
         turns = [
-            Turn(off_runner if trial.scenario == off else on_runner, name, Static(name, trial.decision), (seed,))
+            Turn(off_runner if trial.scenario == off else on_runner, name, Static(name, trial.decision), seed)
             for seed, name, trial in in_turns(group, off.evaluation.seeds)
         ]
         return run_turns(turns, keep_awake=off.evaluation.keep_awake, writer=writer, progress=progress)

@@ -1,4 +1,4 @@
-"""The compiled simulator: an event loop for one device, an edge and a cloud, which numba compiles. It runs N environments in turn.
+"""The compiled simulator: an event loop for devices, their edges and a cloud, which numba compiles. It runs N environments in turn.
 
     simulator.py --> episode_batch.py --> loop.py --> device.py, servers.py --> hops.py, workers.py --> state.py
 

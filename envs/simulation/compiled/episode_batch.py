@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 
 from drlctl.envs.objective import OwnPrice, price_terms, sum_of
-from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState, trend_rows
+from drlctl.envs.observation_batch import RAW_FIELDS, RawState
 from drlctl.envs.simulation.compiled import loop
 from drlctl.envs.simulation.compiled.compiler import compiled_loop
 from drlctl.envs.simulation.compiled.episodes import Pool
@@ -16,46 +16,49 @@ from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.state import (
-    Environment,
+    DEVICE,
+    STATE,
+    NodeTimer,
     NumberedTransfer,
     QueuedJob,
     ScheduledEvent,
     SimulatedRequest,
     Worlds,
     dtype_of,
+    records,
 )
 from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import TauSpec, Trends
+from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.node.device.observer import UNKNOWN_LINK, UNKNOWN_NODE
-from drlctl.runtime.protocol.reports.trends import next_trends
 
 FIRST_SIZE = 16
 """Of each list.  A list doubles when it is too short."""
-_GROWN = {loop.MORE_REQUESTS: ("requests",), loop.MORE_EVENTS: ("events", "transfers"), loop.MORE_JOBS: ("jobs",)}
-_STATE = Worlds._fields[:5]
+_GROWN = {loop.MORE_REQUESTS: "requests", loop.MORE_EVENTS: "events", loop.MORE_JOBS: "jobs", loop.MORE_TRANSFERS: "transfers"}
 
 
 class EpisodeBatch:
-    """The state of N environments, all at the same request index.  The caller starts every episode."""
+    """The state of N environments, which have all decided equally many requests.  The caller starts every episode."""
 
     def __init__(self, setup: Setup, num_envs: int, own_price: OwnPrice | None = None) -> None:
         """`own_price` is used in place of the scenario's objective."""
         self.setup = setup
         self.num_envs = num_envs
-        self.num_requests = setup.scenario.workload.num_requests
+        self.num_requests = setup.scenario.num_requests
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
         """The training job beside the requests."""
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
         self._forever = np.full(num_envs, np.inf)
-        self._ended = np.empty(num_envs * (setup.constants.max_in_flight + 1), dtype_of(SimulatedRequest))
-        self._ended_envs = np.empty(len(self._ended), np.int64)
+        self._ended = np.empty(0, dtype_of(SimulatedRequest))
+        self._ended_envs = np.empty(0, np.int64)
+        num_hops = setup.scenario.topology.num_devices + setup.scenario.topology.num_edges
+        self._timers = np.repeat(records([NodeTimer()]), 2 << num_hops.bit_length())
         self._forks: Worlds | None = None
         self.worlds = Worlds(
-            envs=np.zeros(num_envs, dtype_of(Environment)),
+            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),
             requests=np.zeros((num_envs, FIRST_SIZE), dtype_of(SimulatedRequest)),
             events=np.zeros((num_envs, FIRST_SIZE), dtype_of(ScheduledEvent)),
-            jobs=np.zeros((num_envs, 3, FIRST_SIZE), dtype_of(QueuedJob)),
-            transfers=np.zeros((num_envs, 2, FIRST_SIZE), dtype_of(NumberedTransfer)),
+            jobs=np.zeros((num_envs, num_hops + 1, FIRST_SIZE), dtype_of(QueuedJob)),
+            transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), dtype_of(NumberedTransfer)),
             rates=np.empty(0),
             background_s=np.empty(0),
             backups_s=setup.backups_s,
@@ -67,11 +70,21 @@ class EpisodeBatch:
         `tau` as for VectorSim.reset.
         """
         self.index = 0
-        """Index of the observed requests."""
+        """Number of decided requests in each environment."""
         self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
-        self._examples = np.ascontiguousarray(pool.examples[workloads].T)
-        self._trends = Trends()
-        self.worlds = self.worlds._replace(envs=pool.envs[links], rates=pool.rates, background_s=pool.background_s)
+        self._order = np.ascontiguousarray(pool.order[workloads].T)
+        self._examples = pool.examples[workloads]
+        self._examples_in_order = np.ascontiguousarray(np.take_along_axis(self._examples, pool.order[workloads], axis=1).T)
+        first = np.zeros(self.num_envs, np.int64)
+        self.worlds = self.worlds._replace(
+            envs=pool.envs[links],
+            devices=_rows(pool.devices[None], first),
+            nodes=_rows(pool.nodes[None], first),
+            hops=_rows(pool.hops, links),
+            timers=_rows(self._timers[None], first),
+            rates=pool.rates,
+            background_s=pool.background_s,
+        )
         self.worlds.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:
             self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
@@ -85,6 +98,12 @@ class EpisodeBatch:
         return at_s
 
     @property
+    def request_ids(self) -> np.ndarray:
+        """Ids of the observed requests (envs/workload.py), [N]."""
+        ids: np.ndarray = self._order[self.index]
+        return ids
+
+    @property
     def over(self) -> bool:
         """Whether every request has been decided."""
         return self.index == self.num_requests
@@ -92,15 +111,13 @@ class EpisodeBatch:
     def observe(self) -> RawState:
         """Let the next requests arrive, and return the devices' observations.  Call it once per request."""
         setup = self.setup
-        examples = self._examples[self.index]
+        examples = self._examples_in_order[self.index]
         raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
         of_job = np.empty((2, self.num_envs))
-        compiled_loop().observe_all(self.worlds, setup.more_bytes[examples], raw.matrix, of_job)
+        devices = self.request_ids // setup.scenario.workload.num_requests
+        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, of_job)
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
-        gap_s = self.at_s - self._arrival_s[self.index - 1] if self.index else setup.constants.deadline_s
-        self._trends = next_trends(self._trends, gap_s, raw.uplink_rate_bytes_per_s, raw.edge_backlog_s, raw.neighbours_load)
-        raw.matrix[TREND_ROWS] = np.broadcast_arrays(*trend_rows(self._trends)) if self.index == 0 else trend_rows(self._trends)
         raw.difficulty = setup.difficulty[:, examples] if setup.difficulty is not None else None
         raw.file_bytes = setup.file_bytes[examples] if setup.file_bytes is not None else None
         raw.job = self.job.observe(self.at_s, *of_job) if self.job is not None else None
@@ -114,7 +131,7 @@ class EpisodeBatch:
         setup = self.setup
         if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
-        compiled_loop().decide_all(self.worlds, setup.answers.exit_paths(actions, self._examples[self.index]), *setup.demands)
+        compiled_loop().decide_all(self.worlds, setup.answers.exit_paths(actions, self._examples_in_order[self.index]), *setup.demands)
         self.index += 1
         self.worlds = self._run(self.worlds, self._forever if self.over else self.at_s)
         return self._take_ended(self.worlds)
@@ -123,10 +140,10 @@ class EpisodeBatch:
         """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
         worlds = self.worlds
         forks = self._forks
-        if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in _STATE):
-            forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in _STATE})
+        if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in STATE):
+            forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
-        compiled_loop().fork_all(worlds, forks, self.index)
+        compiled_loop().fork_all(worlds, forks)
         ended = self._take_ended(self._run(forks, self._forever))
         return np.bincount(ended.env, ended.cost, self.num_envs)
 
@@ -134,28 +151,32 @@ class EpisodeBatch:
         """Environments in the same state, which go on by themselves.  They must have no training job."""
         assert self.job is None, "the rounds of a job are not copied"
         other = copy.copy(self)
-        other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in _STATE})
+        other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in STATE})
         return other
 
     def _run(self, worlds: Worlds, arrival_s: np.ndarray) -> Worlds:
         """Simulate until these arrivals.  The result has longer lists if that was needed."""
         while reasons := compiled_loop().run_all(worlds, arrival_s):
             # a ring keeps all its entries in place if it is repeated
-            names = [name for reason, names in _GROWN.items() if reasons & reason for name in names]
-            worlds = worlds._replace(**{name: np.concatenate([getattr(worlds, name)] * 2, axis=-1) for name in names})
+            names = [name for reason, name in _GROWN.items() if reasons & reason]
+            worlds = worlds._replace(**{name: _doubled(getattr(worlds, name)) for name in names})
             if reasons & loop.AGGREGATED and self.job is not None:
                 self.job.begin_next(worlds.envs)
         return worlds
 
     def _take_ended(self, worlds: Worlds) -> EndedBatch:
+        if len(self._ended) < worlds.requests.size:
+            self._ended = np.empty(worlds.requests.size, self._ended.dtype)
+            self._ended_envs = np.empty(worlds.requests.size, np.int64)
         num = compiled_loop().take_ended(worlds, self._ended, self._ended_envs)
         ended = _copied(self._ended[:num])
         envs = self._ended_envs[:num].copy()
-        quantities = EndedQuantities(self.setup, ended, self._examples[ended["number"], envs])
+        ids = ended["nodes"][:, DEVICE] * self.setup.scenario.workload.num_requests + ended["number"]
+        quantities = EndedQuantities(self.setup, ended, self._examples[envs, ids])
         terms = self._price(quantities)
         return EndedBatch(
             env=envs,
-            request=ended["number"],
+            request=ids,
             cost=sum_of(terms, quantities),
             terms=terms,
             latency_s=ended["duration_s"],
@@ -164,9 +185,17 @@ class EpisodeBatch:
         )
 
 
-def _copied(records: np.ndarray) -> np.ndarray:
-    """A copy as bytes, because numpy copies records field by field."""
-    return records.view(np.uint8).copy().view(records.dtype)
+def _copied(array: np.ndarray) -> np.ndarray:
+    """A copy.  This function and the next two copy bytes, because numpy copies records field by field."""
+    return array.view(np.uint8).copy().view(array.dtype)
+
+
+def _rows(array: np.ndarray, rows: np.ndarray) -> np.ndarray:
+    return array.view(np.uint8)[rows].view(array.dtype)
+
+
+def _doubled(array: np.ndarray) -> np.ndarray:
+    return np.concatenate([array.view(np.uint8)] * 2, axis=-1).view(array.dtype)
 
 
 def _hide_cloud(raw: RawState) -> None:

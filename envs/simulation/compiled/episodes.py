@@ -6,72 +6,124 @@ those of their seeds.  Later ones combine the workload of one seed with the link
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.setup import Setup
-from drlctl.envs.simulation.compiled.state import Direction, Environment, Hop, LocalSteps, TierWorkers, records
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    NO_NODE,
+    TRAINER,
+    DeviceState,
+    Direction,
+    Environment,
+    Hop,
+    LocalSteps,
+    NodeWorkers,
+    records,
+)
 from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import first_pings_s, time_zero_s
 from drlctl.envs.simulation.variation import episode_scenario
-from drlctl.envs.workload import draw_background, draw_requests
-from drlctl.runtime.node.emulation import line_of
+from drlctl.envs.workload import draw_all_requests, draw_background
+from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.node.config import edge_of, node_name
+from drlctl.runtime.node.emulation import LINK_ABOVE, line_of, trace_name
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.emulated_link import draw_rates
+from drlctl.runtime.transport.link_rates import GRID_S
+from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 
 class Pool:
-    """P drawn episodes of R requests.  `varied_share` as for `episode_scenario`."""
+    """P drawn episodes, each with the S requests of its D devices.  `varied_share` as for `episode_scenario`."""
 
     def __init__(self, setup: Setup, seeds: Sequence[int], varied_share: float = 0.0) -> None:
         self.num = len(seeds)
         self._setup = setup
         self._rates: list[np.ndarray] = []
         self._num_rates = 0
-        scenarios = [episode_scenario(setup.scenario, setup.profile, seed, varied_share) for seed in seeds]
-        drawn = [draw_requests(each.workload, seed, setup.answers.num_examples) for each, seed in zip(scenarios, seeds, strict=True)]
-        self.arrival_s = np.array([requests.arrival_s for requests in drawn])
-        """[P, R]"""
+        num_devices = setup.scenario.topology.num_devices
+        episodes = [(episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
+        drawn = [draw_all_requests(each.workload, seed, setup.answers.num_examples, num_devices) for each, seed in episodes]
+        arrival_s = np.array([requests.arrival_s for requests in drawn])
+        self.order = arrival_s.argsort(axis=1, kind="stable")
+        """[P, S] the ids of the requests in the order of their arrival."""
+        self.arrival_s = np.take_along_axis(arrival_s, self.order, axis=1)
+        """[P, S] in that order."""
         self.examples = np.array([requests.example for requests in drawn])
-        """[P, R]"""
-        last_s = self.arrival_s[:, -1].tolist()
-        jobs = [np.append(draw_background(each.background, *more), np.inf) for each, *more in zip(scenarios, seeds, last_s, strict=True)]
+        """[P, S] by request id."""
+        last_s = arrival_s[:, setup.scenario.workload.num_requests - 1].tolist()  # the first device sends the background load
+        jobs = [
+            np.append(draw_background(each.background, seed, until_s), np.inf)
+            for (each, seed), until_s in zip(episodes, last_s, strict=True)
+        ]
         self.background_s = np.concatenate(jobs)
         self.first_background = np.cumsum([0, *map(len, jobs[:-1])])
         """[P] indices into `background_s`."""
-        self.envs = records([self._before_start(each, seed) for each, seed in zip(scenarios, seeds, strict=True)])
-        """[P] with their links."""
+        self._rates_per_trace = math.ceil((arrival_s.max() + 2 * setup.constants.deadline_s) / GRID_S) + 1
+        self.hops = np.stack([self._hops(*episode) for episode in episodes])
+        """[P, hops]"""
         self.rates = np.concatenate(self._rates)
+        unused = LocalSteps(down=Direction(Line(), RateTrace(), 0, 0))
+        self.envs = records([Environment(setup.constants, time_zero_s(each.topology), unused) for each, _ in episodes])
+        """[P]"""
+        self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
+        self.devices = np.repeat(records([DeviceState(retries=setup.constants.max_in_flight)]), num_devices)
+        """[D]"""
+        self.nodes = records(_nodes(setup))
         self.other_clients = [
             OtherClients(each.topology.uplink, setup.job.num_clients, seed, time_zero_s(each.topology))
-            for each, seed in zip(scenarios, seeds, strict=True)
+            for each, seed in episodes
             if setup.job is not None
         ]
         """[P] with a training job."""
 
-    def _before_start(self, scenario: Scenario, seed: int) -> Environment:
+    def _hops(self, scenario: Scenario, seed: int) -> np.ndarray:
         topology = scenario.topology
         overheads = self._setup.profile.overheads
+        uplinks = self._hops_of_tier(scenario, seed, "device", overheads.uplink_s, topology.num_devices)
+        hops = np.concatenate([uplinks, self._hops_of_tier(scenario, seed, "edge", overheads.wan_s, topology.num_edges)])
+        first_s, edges_s, *others_s = first_pings_s(topology, seed)
+        hops["heartbeat"]["next_ping_at_s"] = [first_s, *others_s, *[edges_s] * topology.num_edges]
+        return hops
+
+    def _hops_of_tier(self, scenario: Scenario, seed: int, tier: Tier, overhead_s: float, num: int) -> np.ndarray:
+        """They differ only in their traces on the way up."""
+        topology = scenario.topology
+        kind = LINK_ABOVE[tier]
+        link = getattr(topology, kind)
         zero_s = time_zero_s(topology)
-        links = (("uplink", topology.uplink, overheads.uplink_s), ("wan", topology.wan, overheads.wan_s))
-        hops = [
-            Hop(
-                up=self._direction(link, seed, name, "up", zero_s),
-                down=self._direction(link, seed, name, "down", zero_s),
-                overhead_s=overhead_s / 2,
-                heartbeat=Heartbeat(topology.telemetry_period_s, topology.silence_s, next_ping_at_s=ping_s),
-            )
-            for (name, link, overhead_s), ping_s in zip(links, first_pings_s(topology, seed), strict=False)
-        ]
-        constants = self._setup.constants
-        workers = [TierWorkers(cores.number, cores.speedup) for cores in self._setup.cores]
-        return Environment(constants, zero_s, hops, LocalSteps(down=hops[0].down), workers, retries=constants.max_in_flight)
+        ups = [self._direction(link, seed, trace_name(kind, tier, node_name(tier, index)), "up", zero_s) for index in range(num)]
+        down = self._direction(link, seed, kind, "down", zero_s)
+        hops = np.repeat(records([Hop(ups[0], down, overhead_s / 2, Heartbeat(topology.telemetry_period_s, topology.silence_s))]), num)
+        hops["up"] = records(ups)
+        return hops
 
     def _direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
+        """Only the rates that an episode of the pool can reach are kept, because a fleet has thousands of traces."""
         trace, rates = draw_rates(link.rate if direction == "up" else link.down_rate, seed, name, direction, zero_s)
+        if len(rates) > self._rates_per_trace:
+            rates = rates[: self._rates_per_trace].copy()
+            trace.total_bytes = float(rates.sum()) * GRID_S
         self._rates.append(rates)
         self._num_rates += len(rates)
         return Direction(line_of(link), trace, self._num_rates - len(rates), len(rates))
+
+
+def _nodes(setup: Setup) -> list[NodeWorkers]:
+    topology = setup.scenario.topology
+    num_devices = topology.num_devices
+
+    def node(tier: int, above: int) -> NodeWorkers:
+        cores = setup.cores[tier]
+        return NodeWorkers(tier, above, cores.number, cores.speedup, topology.tier(TIERS[tier]).max_waiting)
+
+    devices = [node(DEVICE, num_devices + edge_of(index, topology)) for index in range(num_devices)]
+    return [*devices, *[node(EDGE, num_devices + topology.num_edges)] * topology.num_edges, node(CLOUD, NO_NODE)]

@@ -1,13 +1,46 @@
-"""The events of an environment, in a binary heap. Events at the same time keep the order in which they were scheduled."""
+"""The events of an environment, in a binary heap, and the timers of its nodes, in a tree.
+
+Events at the same time keep the order in which they were scheduled.
+"""
 
 from __future__ import annotations
 
-from drlctl.envs.simulation.compiled.state import ScheduledEvent, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import NO_REQUEST, ScheduledEvent, World
 
 
-def request_of(world: World, number: int) -> SimulatedRequest:
-    """The request with this number."""
-    return world.requests[number & (len(world.requests) - 1)]
+def use(world: World, request: int) -> None:
+    """One more event or job refers to a request."""
+    if request != NO_REQUEST:
+        world.requests[request].num_users += 1
+
+
+def release(world: World, request: int) -> None:
+    """One fewer refers to it. After the last, its place is free."""
+    if request == NO_REQUEST:
+        return
+    released = world.requests[request]
+    released.num_users -= 1
+    if not released.num_users:
+        released.following = world.env.first_free
+        world.env.first_free = request
+
+
+def set_timer(world: World, node: int, what: int, at_s: float) -> None:
+    """Replace the timer of a node. Of two at the same time, the one with the smaller `what` comes first."""
+    timers = world.timers
+    place = len(timers) // 2 + node
+    timer = timers[place]
+    if timer.at_s == at_s and timer.what == what:
+        return
+    timer.at_s = at_s
+    timer.what = what
+    timer.node = node
+    while place > 1:
+        place //= 2
+        left = timers[2 * place]
+        right = timers[2 * place + 1]
+        is_right = right.at_s < left.at_s or (right.at_s == left.at_s and right.what < left.what)
+        timers[place] = timers[2 * place + is_right]
 
 
 def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> ScheduledEvent:
@@ -27,11 +60,12 @@ def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> Sc
     event.hop = hop
     event.request = request
     event.transfer = -1
+    use(world, request)
     return event
 
 
 def take_event(world: World) -> ScheduledEvent:
-    """Remove the first event. The result is valid until the next call."""
+    """Remove the first event. The result is valid until the next call, and the caller releases its request."""
     env = world.env
     events = world.events
     events[0] = events[1]

@@ -11,7 +11,6 @@ from drlctl.envs.simulation.compiled.state import (
     PING,
     PROBE,
     RESULT,
-    UPLINK,
     WORK,
     AboveReport,
     Direction,
@@ -35,13 +34,14 @@ def rates_of(world: World, direction: Direction) -> Sequence[float]:
 
 def transfers_of(world: World, index: int) -> Sequence[NumberedTransfer]:
     """The payloads on a hop that are not acknowledged."""
-    return world.transfers[index][: world.env.hops[index].num_transfers]
+    return world.transfers[index][: world.hops[index].num_transfers]
 
 
 def payload_arrives_at_s(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
     """Queue a payload, and return when it arrives."""
-    period_s = world.env.hops[UPLINK].heartbeat.period_s
-    return tcp_model.send_payload(direction.line, direction.trace, rates_of(world, direction), float(num_bytes), request, period_s, at_s)
+    period_s = world.hops[0].heartbeat.period_s
+    number = world.requests[request].number if request != NO_REQUEST else -1
+    return tcp_model.send_payload(direction.line, direction.trace, rates_of(world, direction), float(num_bytes), number, period_s, at_s)
 
 
 # ---------------------------------------------------------------- up
@@ -50,7 +50,7 @@ def payload_arrives_at_s(world: World, direction: Direction, num_bytes: int, req
 def expect_ack(world: World, index: int, num_bytes: int) -> int:
     """Note a payload that is sent up now, and return its number."""
     now_s = world.env.now_s
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     transfer = world.transfers[index][hop.num_transfers]
     transfer.due_at_s = now_s + link_estimate.until_acknowledged_s(hop.estimate, transfers_of(world, index), num_bytes, now_s)
     transfer.num_bytes = num_bytes
@@ -58,49 +58,51 @@ def expect_ack(world: World, index: int, num_bytes: int) -> int:
     transfer.number = hop.num_sent
     hop.num_transfers += 1
     hop.num_sent += 1
+    world.env.most_transfers = max(world.env.most_transfers, hop.num_transfers)
     return transfer.number
 
 
 def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
     """Send a payload to the upper node of a hop."""
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     number = expect_ack(world, index, num_bytes)
     event = schedule(world, kind, index, request, payload_arrives_at_s(world, hop.up, num_bytes, request, world.env.now_s + hop.overhead_s))
     event.transfer = number
     return event
 
 
-def bytes_of(request: SimulatedRequest, index: int) -> int:
-    """Size of the request's work on a hop."""
-    return int(request.demand.sent_bytes[index] + 0.5)
+def bytes_of(request: SimulatedRequest, tier: int) -> int:
+    """Size of the work that a tier sends up."""
+    return int(request.demand.sent_bytes[tier] + 0.5)
 
 
-def time_above_s(hop: Hop, index: int, request: SimulatedRequest) -> float:
-    """Least seconds from the end of sending a request up until its answer is back."""
-    above_s = 2 * hop.estimate.delay_s + request.demand.work_s[index + 1]
-    return above_s + 2 * hop.above.wan_delay_s + request.demand.work_s[index + 2] if request.demand.top > index + 1 else above_s
+def time_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
+    """Least seconds from when a tier has sent a request up until its answer is back."""
+    above_s = 2 * hop.estimate.delay_s + request.demand.work_s[tier + 1]
+    return above_s + 2 * hop.above.wan_delay_s + request.demand.work_s[tier + 2] if request.demand.top > tier + 1 else above_s
 
 
 def remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
     """Least seconds that a request needs after its stages on a tier."""
     if request.demand.top == tier:
         return 0.0
-    hop = world.env.hops[tier]
+    hop = world.hops[request.nodes[tier]]
     return link_estimate.least_sending_s(hop.estimate, bytes_of(request, tier), world.env.now_s) + time_above_s(hop, tier, request)
 
 
-def send_work(world: World, index: int, request: SimulatedRequest) -> bool:
-    """Send a request up. False if it would wait too long for the link."""
+def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
+    """Send a request up from a tier. False if it would wait too long for the link."""
     now_s = world.env.now_s
-    estimate = world.env.hops[index].estimate
+    index = request.nodes[tier]
+    estimate = world.hops[index].estimate
     transfers = transfers_of(world, index)
-    expires_at_s = request.expires_at_s[index]
-    slack_s = expires_at_s - now_s - remainder_s(world, index, request)
+    expires_at_s = request.expires_at_s[tier]
+    slack_s = expires_at_s - now_s - remainder_s(world, tier, request)
     if link_estimate.until_sent_s(estimate, transfers, now_s) > longest_wait_s(slack_s):
         return False
-    budget_s = link_estimate.budget_s(estimate, transfers, bytes_of(request, index), expires_at_s, now_s)
-    send_up(world, index, WORK, request.number, bytes_of(request, index)).time_s = budget_s
-    request.is_held[index] = True
+    budget_s = link_estimate.budget_s(estimate, transfers, bytes_of(request, tier), expires_at_s, now_s)
+    send_up(world, index, WORK, request.place, bytes_of(request, tier)).time_s = budget_s
+    request.is_held[tier] = True
     return True
 
 
@@ -112,7 +114,7 @@ def send_probe(world: World, index: int) -> None:
 def is_lost(world: World, index: int) -> bool:
     """At a tick that is due: whether the upper node is lost now."""
     now_s = world.env.now_s
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     beat = hop.heartbeat
     is_waiting = beat.is_reachable and not beat.is_resting
     if is_waiting and tcp_model.is_moving(hop.up.line, hop.up.trace, rates_of(world, hop.up), beat.timeout_s, now_s):
@@ -126,7 +128,7 @@ def is_lost(world: World, index: int) -> bool:
 def ping(world: World, index: int) -> int:
     """At a tick: ping and probe if that is due. Returns the number of messages."""
     now_s = world.env.now_s
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     beat = hop.heartbeat
     num_sent = 0
     if now_s >= beat.next_ping_at_s:
@@ -145,7 +147,7 @@ def ping(world: World, index: int) -> int:
 
 def restart(world: World, index: int) -> None:
     """The episode starts: the link is empty, and its rate is measured again."""
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     _clear(hop.up.line)
     _clear(hop.down.line)
     link_estimate.forget_rate(hop.estimate)
@@ -165,7 +167,7 @@ def _clear(line: tcp_model.Line) -> None:
 def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
     """Send a message to the lower node of a hop."""
     env = world.env
-    hop = env.hops[index]
+    hop = world.hops[index]
     if kind == RESULT:
         at_s = payload_arrives_at_s(world, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
     else:
@@ -183,7 +185,7 @@ def heard(hop: Hop, at_s: float) -> None:
 
 def on_ack(world: World, index: int, number: int) -> None:
     """The payload with this number has arrived."""
-    hop = world.env.hops[index]
+    hop = world.hops[index]
     transfers = world.transfers[index]
     for place in range(hop.num_transfers):
         if transfers[place].number == number:

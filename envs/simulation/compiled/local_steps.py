@@ -12,13 +12,14 @@ import math
 
 from drlctl.envs.simulation.compiled import hops, workers
 from drlctl.envs.simulation.compiled.events import schedule
-from drlctl.envs.simulation.compiled.state import AGGREGATION, DEVICE, NO_REQUEST, UPDATE_ACK, UPLINK, WEIGHTS, Environment, World
+from drlctl.envs.simulation.compiled.state import AGGREGATION, NO_REQUEST, TRAINER, UPDATE_ACK, WEIGHTS, World
 
 
-def on_weights(env: Environment) -> None:
+def on_weights(world: World) -> None:
     """Begin a round."""
+    env = world.env
     env.steps.has_begun = True
-    workers.resume_steps(env, env.steps.work_s, max(env.workers[DEVICE].idle_at_s, env.now_s))
+    workers.resume_steps(env, env.steps.work_s, max(world.nodes[TRAINER].idle_at_s, env.now_s))
 
 
 def on_steps_done(world: World) -> None:
@@ -28,11 +29,11 @@ def on_steps_done(world: World) -> None:
     steps.done_at_s = math.inf
     steps.left_s = 0.0
     if env.now_s <= steps.last_s:
-        uplink = env.hops[UPLINK]
-        steps.transfer = hops.expect_ack(world, UPLINK, steps.up_bytes)
+        uplink = world.hops[TRAINER]
+        steps.transfer = hops.expect_ack(world, TRAINER, steps.up_bytes)
         arrives_at_s = hops.payload_arrives_at_s(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
-        schedule(world, UPDATE_ACK, UPLINK, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
-        schedule(world, AGGREGATION, UPLINK, NO_REQUEST, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
+        schedule(world, UPDATE_ACK, TRAINER, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
+        schedule(world, AGGREGATION, TRAINER, NO_REQUEST, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
 
 
 def on_aggregation(world: World) -> None:
@@ -42,4 +43,4 @@ def on_aggregation(world: World) -> None:
     if env.now_s <= steps.last_s:
         steps.is_aggregated = True
         steps.lands_at_s = hops.payload_arrives_at_s(world, steps.down, steps.down_bytes, NO_REQUEST, env.now_s)
-        schedule(world, WEIGHTS, UPLINK, NO_REQUEST, steps.lands_at_s)
+        schedule(world, WEIGHTS, TRAINER, NO_REQUEST, steps.lands_at_s)

@@ -9,15 +9,15 @@ import math
 from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, servers, state, workers
-from drlctl.envs.simulation.compiled.events import request_of, schedule, take_event
-from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, UPLINK, WAN, Demand, ScheduledEvent, TierWorkers, World, Worlds
+from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
+from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, TRAINER, Demand, ScheduledEvent, World, Worlds
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
-MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, AGGREGATED = 1, 2, 4, 8
+MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
 """The reasons for an early return, as bits."""
-_DEADLINE, _UPLINK_TICK, _WAN_TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(8)
-"""What happens next. The workers of edge and cloud have the two numbers after these."""
+_DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
+"""What happens next. At the same time, the first of these does."""
 
 
 def start_all(worlds: Worlds, has_job: bool) -> None:
@@ -34,10 +34,10 @@ def run_all(worlds: Worlds, arrival_s: Any) -> int:
     return reasons
 
 
-def observe_all(worlds: Worlds, more_bytes: Any, raw: Any, of_job: Any) -> None:
-    """Let the next requests arrive. Their observations go into `raw` [fields, N], the job's steps and bytes into `of_job` [2, N]."""
+def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, of_job: Any) -> None:
+    """Let the next requests arrive at `devices` [N]. Observations go into `raw` [fields, N], the job's steps and bytes into `of_job`."""
     for index in range(len(worlds.envs)):
-        _observe(world_of(worlds, index), more_bytes[index], raw[:, index], of_job[:, index])
+        _observe(world_of(worlds, index), devices[index], more_bytes[index], raw[:, index], of_job[:, index])
 
 
 def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
@@ -55,16 +55,21 @@ def take_ended(worlds: Worlds, ended: Any, envs: Any) -> int:
     return num
 
 
-def fork_all(worlds: Worlds, forks: Worlds, num_decided: int) -> None:
+def fork_all(worlds: Worlds, forks: Worlds) -> None:
     """Copy all that is in use into lists of the same sizes. There the training job pauses, and only the decided requests exist."""
     for index in range(len(worlds.envs)):
-        _fork(world_of(worlds, index), world_of(forks, index), forks.envs, index, num_decided)
+        forks.envs[index] = worlds.envs[index]
+        _fork(world_of(worlds, index), world_of(forks, index))
 
 
 def world_of(worlds: Worlds, index: int) -> World:
     """One of the environments. Pass it on at once: numba inlines this function, and then drops assignments to items of its lists."""
     return World(
         worlds.envs[index],
+        worlds.devices[index],
+        worlds.nodes[index],
+        worlds.hops[index],
+        worlds.timers[index],
         worlds.requests[index],
         worlds.events[index],
         worlds.jobs[index],
@@ -79,19 +84,28 @@ def world_of(worlds: Worlds, index: int) -> World:
 
 
 def _start(world: World, has_job: bool) -> None:
-    schedule(world, state.START, UPLINK, NO_REQUEST, world.env.zero_s - PREPARE_S)
+    schedule(world, state.START, 0, NO_REQUEST, world.env.zero_s - PREPARE_S)
     if has_job:
-        schedule(world, state.WEIGHTS, UPLINK, NO_REQUEST, world.env.zero_s)
+        schedule(world, state.WEIGHTS, TRAINER, NO_REQUEST, world.env.zero_s)
+    for node in range(len(world.nodes)):
+        _plan(world, node)
 
 
-def _observe(world: World, more_bytes: float, raw: Any, of_job: Any) -> None:
-    observation.observe(world, device.on_arrival(world, more_bytes), raw)
-    of_job[0] = workers.steps_left_s(world.env)
+def _observe(world: World, node: int, more_bytes: float, raw: Any, of_job: Any) -> None:
+    env = world.env
+    gap_s = env.now_s - world.devices[node].arrived_at_s if world.devices[node].num_arrived else env.constants.deadline_s
+    request = device.on_arrival(world, node, more_bytes)
+    env.undecided = request.place
+    observation.observe(world, request, gap_s, raw)
+    _plan(world, node)
+    of_job[0] = workers.steps_left_s(env)
     of_job[1] = observation.update_bytes(world)
 
 
 def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> None:
-    request = request_of(world, world.env.num_arrived - 1)
+    env = world.env
+    request = world.requests[env.undecided]
+    env.undecided = NO_REQUEST
     request.exit_path = exit_path
     demand = request.demand
     demand.top = mean.top
@@ -101,40 +115,49 @@ def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> Non
         demand.work_s[tier] = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
     for hop in range(len(mean.sent_bytes)):
         demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
-    schedule(world, state.DECIDED, UPLINK, request.number, world.env.now_s + world.env.constants.base_s)
+    if request.is_open:
+        schedule(world, state.DECIDED, request.nodes[DEVICE], request.place, env.now_s + env.constants.base_s)
+    else:
+        device.add_ended(env, request)
 
 
 def _take_ended(world: World, index: int, ended: Any, envs: Any, num: int) -> int:
-    for number in range(world.env.first_untaken, world.env.num_arrived):
-        request = request_of(world, number)
-        if not request.is_open and not request.is_taken:
-            request.is_taken = True
-            ended[num] = request
-            envs[num] = index
-            num += 1
-    world.env.first_untaken = world.env.first_open
+    env = world.env
+    while env.first_ended != NO_REQUEST:
+        request = world.requests[env.first_ended]
+        env.first_ended = request.following
+        ended[num] = request
+        envs[num] = index
+        num += 1
+        release(world, request.place)
     return num
 
 
-def _fork(world: World, fork: World, fork_envs: Any, index: int, num_decided: int) -> None:
+def _fork(world: World, fork: World) -> None:
     env = world.env
-    _free_requests(world)
-    fork_envs[index] = env
+    _copy(world.devices, fork.devices, len(world.devices))
+    _copy(world.nodes, fork.nodes, len(world.nodes))
+    _copy(world.hops, fork.hops, len(world.hops))
+    _copy(world.timers, fork.timers, len(world.timers))
+    _copy(world.requests, fork.requests, env.num_places)
+    _copy(world.events, fork.events, env.num_events + 1)
+    for node in range(len(world.nodes)):
+        queue = world.nodes[node]
+        for turn in range(queue.first - queue.num_running, queue.first + queue.num_waiting):
+            place = turn & (len(world.jobs[node]) - 1)
+            fork.jobs[node][place] = world.jobs[node][place]
+    for hop in range(len(world.hops)):
+        _copy(world.transfers[hop], fork.transfers[hop], world.hops[hop].num_transfers)
     fork.env.steps.last_s = -math.inf
-    if env.num_arrived > num_decided:
-        fork.env.num_arrived = num_decided
-        fork.env.num_open -= request_of(world, num_decided).is_open
-    for number in range(env.first_kept, env.num_arrived):
-        fork.requests[number & (len(fork.requests) - 1)] = request_of(world, number)
-    for place in range(1, env.num_events + 1):
-        fork.events[place] = world.events[place]
-    for tier in range(len(env.workers)):
-        for turn in _turns(env.workers[tier]):
-            place = turn & (len(world.jobs[tier]) - 1)
-            fork.jobs[tier][place] = world.jobs[tier][place]
-    for hop in range(len(env.hops)):
-        for place in range(env.hops[hop].num_transfers):
-            fork.transfers[hop][place] = world.transfers[hop][place]
+    if env.undecided != NO_REQUEST and world.requests[env.undecided].is_open:
+        request = fork.requests[env.undecided]
+        device.remove_open(fork, request)
+        _plan(fork, request.nodes[DEVICE])
+
+
+def _copy(source: Any, target: Any, num: int) -> None:
+    for place in range(num):
+        target[place] = source[place]
 
 
 # ---------------------------------------------------------------- its loop
@@ -150,69 +173,74 @@ def _run(world: World, arrival_s: float) -> int:
         what, at_s = _next(world)
         if at_s > until_s:
             env.now_s = until_s
-            if env.num_arrived - env.first_kept >= len(world.requests):
-                _free_requests(world)
-            return MORE_REQUESTS if env.num_arrived - env.first_kept >= len(world.requests) else 0
+            return MORE_REQUESTS if env.num_places == len(world.requests) else 0
         env.now_s = max(env.now_s, at_s)
-        if what == _DEADLINE:
-            device.end(world, request_of(world, env.first_open), False)
-        elif what <= _WAN_TICK:
-            _on_tick(world, what - _UPLINK_TICK)
-        elif what == _EVENT:
-            _on_event(world, take_event(world))
+        node = world.timers[1].node
+        if what == _EVENT:
+            event = take_event(world)
+            node = _on_event(world, event)
+            release(world, event.request)
         elif what == _BACKGROUND:
-            servers.on_background(world)
-        elif what == _HEDGE:
-            device.on_hedge_due(world)
-        elif what == _STEPS:
-            local_steps.on_steps_done(world)
+            node = len(world.devices)  # the first edge
+            servers.on_background(world, node)
         else:
-            _on_worker_done(world, what - _WORKER)
+            _on_timer(world, node, what)
+        _plan(world, node)
     return 0
 
 
 def _reasons_to_stop(world: World) -> int:
-    """The loss of a node may cause an event or a job for each of its requests. Each of the edge's has an event already."""
+    """The loss of a node may cause an event or a job for each of its requests. Each of an edge's has an event already."""
     env = world.env
-    most_jobs = max(_num_jobs(env.workers[0]) + env.num_open, _num_jobs(env.workers[1]), _num_jobs(env.workers[2]))
-    reasons = MORE_EVENTS if 2 * env.num_events + 8 > len(world.events) else 0
-    reasons |= MORE_JOBS if most_jobs >= len(world.jobs[0]) else 0
+    reasons = MORE_EVENTS if 2 * env.num_events + len(world.hops) + 6 > len(world.events) else 0
+    reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(world.jobs[0]) else 0
+    reasons |= MORE_TRANSFERS if env.most_transfers >= len(world.transfers[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
-def _num_jobs(tier: TierWorkers) -> int:
-    return tier.num_running + tier.num_waiting
-
-
-def _turns(tier: TierWorkers) -> range:
-    """The places of a tier's jobs in its ring."""
-    return range(tier.first - tier.num_running, tier.first + tier.num_waiting)
-
-
 def _next(world: World) -> tuple[int, float]:
-    """What happens next, and when. At the same time, the first in this tuple does."""
+    """What happens next, and when."""
     env = world.env
-    times_s = (
-        request_of(world, env.first_open).expires_at_s[DEVICE] if env.num_open else math.inf,
-        heartbeat.next_tick_at_s(env.hops[UPLINK].heartbeat),
-        heartbeat.next_tick_at_s(env.hops[WAN].heartbeat),
-        world.events[1].at_s if env.num_events else math.inf,
-        env.zero_s + world.background_s[env.next_background],
-        env.next_hedge_at_s,
-        env.steps.done_at_s,
-        env.workers[0].done_at_s,
-        env.workers[1].done_at_s,
-        env.workers[2].done_at_s,
-    )
-    first = 0
-    for what in range(1, len(times_s)):
-        if times_s[what] < times_s[first]:
-            first = what
-    return first, times_s[first]
+    first = world.timers[1].what, world.timers[1].at_s
+    if env.num_events:
+        first = _earlier(first, _EVENT, world.events[1].at_s)
+    return _earlier(first, _BACKGROUND, env.zero_s + world.background_s[env.next_background])
 
 
-def _on_event(world: World, event: ScheduledEvent) -> None:
-    env = world.env
+def _plan(world: World, node: int) -> None:
+    """Set the timer of a node. Whatever happens changes the state of only one node, and this function is then called for it."""
+    first = _WORKER, world.nodes[node].done_at_s
+    if node < len(world.hops):
+        first = _earlier(first, _TICK, heartbeat.next_tick_at_s(world.hops[node].heartbeat))
+    if node < len(world.devices):
+        own = world.devices[node]
+        first = _earlier(first, _HEDGE, own.next_hedge_at_s)
+        if own.num_open:
+            first = _earlier(first, _DEADLINE, world.requests[own.first_open].expires_at_s[DEVICE])
+    if node == TRAINER:
+        first = _earlier(first, _STEPS, world.env.steps.done_at_s)
+    set_timer(world, node, first[0], first[1])
+
+
+def _earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int, float]:
+    return (what, at_s) if at_s < first[1] or (at_s == first[1] and what < first[0]) else first
+
+
+def _on_timer(world: World, node: int, what: int) -> None:
+    if what == _WORKER:
+        _on_worker_done(world, node)
+    elif what == _TICK:
+        _on_tick(world, node)
+    elif what == _DEADLINE:
+        device.end(world, world.requests[world.devices[node].first_open], False)
+    elif what == _HEDGE:
+        device.on_hedge_due(world, node)
+    else:
+        local_steps.on_steps_done(world)
+
+
+def _on_event(world: World, event: ScheduledEvent) -> int:
+    """Returns the node at which it has happened."""
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(world, event)
@@ -221,75 +249,57 @@ def _on_event(world: World, event: ScheduledEvent) -> None:
     elif kind <= state.LOSS:
         _from_above(world, event)
     elif kind == state.DECIDED:
-        device.on_decided(world, request_of(world, event.request))
+        device.on_decided(world, world.requests[event.request])
     elif kind == state.EXPIRED:
-        servers.on_answer(world, request_of(world, event.request), state.REFUSAL)
+        servers.on_answer(world, world.requests[event.request], state.REFUSAL)
     elif kind == state.START:
-        for index in range(len(env.hops)):
-            hops.restart(world, index)
-        env.used_at_s = env.now_s
-        env.radio_free_at_s = -math.inf
-        env.heartbeat_joules = device.transmit(env, 0.0)
+        for hop in range(len(world.hops)):
+            hops.restart(world, hop)
+        for node in range(len(world.devices)):
+            device.on_start(world.env, world.devices[node])
     elif kind == state.UPDATE_ACK:
         hops.on_ack(world, event.hop, event.transfer)
     elif kind == state.AGGREGATION:
         local_steps.on_aggregation(world)
     else:
-        local_steps.on_weights(env)
+        local_steps.on_weights(world)
+    return world.nodes[event.hop].above if kind < state.ACK else event.hop
 
 
 def _from_above(world: World, event: ScheduledEvent) -> None:
-    hop = world.env.hops[event.hop]
+    hop = world.hops[event.hop]
     hops.heard(hop, event.at_s)
     if event.kind <= state.PONG:
         hops.on_report(hop, event, event.kind == state.PONG)
         hops.on_ack(world, event.hop, event.transfer)
+    elif event.hop < len(world.devices):
+        device.on_answer(world, world.requests[event.request], event.kind)
     else:
-        _on_answer(world, event.hop, event.request, event.kind)
+        servers.on_answer(world, world.requests[event.request], event.kind)
 
 
-def _on_answer(world: World, index: int, number: int, kind: int) -> None:
-    if index == UPLINK:
-        device.on_answer(world, request_of(world, number), kind)
-    else:
-        servers.on_answer(world, request_of(world, number), kind)
-
-
-def _on_worker_done(world: World, tier: int) -> None:
-    number, took_s = workers.finish_job(world, tier)
-    if number == NO_REQUEST:
+def _on_worker_done(world: World, node: int) -> None:
+    place, took_s = workers.finish_job(world, node)
+    if place == NO_REQUEST:
         return
-    request = request_of(world, number)
-    if tier != DEVICE:
-        servers.on_computed(world, tier, request)
+    request = world.requests[place]
+    if node >= len(world.devices):
+        servers.on_computed(world, world.nodes[node].tier, request)
     elif request.is_open:
         request.busy_s += took_s
         device.on_computed(world, request)
+    release(world, place)
 
 
-def _on_tick(world: World, index: int) -> None:
-    env = world.env
-    if index == UPLINK:
-        device.check_idle(env)
-    is_lost = hops.is_lost(world, index)
-    for _ in range(hops.ping(world, index)):
-        env.heartbeat_joules += device.transmit(env, 0.0) if index == UPLINK else 0.0
-    if is_lost:
-        for number in range(env.first_kept, env.num_arrived):
-            _on_answer(world, index, number, state.LOSS)
-
-
-def _free_requests(world: World) -> None:
-    """Find the first request that a node, a message or the caller still needs."""
-    env = world.env
-    first = env.first_untaken
-    for place in range(1, env.num_events + 1):
-        first = _earlier(first, world.events[place].request)
-    for tier in range(len(env.workers)):
-        for turn in _turns(env.workers[tier]):
-            first = _earlier(first, workers.job_at(world, tier, turn).request)
-    env.first_kept = first
-
-
-def _earlier(first: int, request: int) -> int:
-    return first if request == NO_REQUEST else min(first, request)
+def _on_tick(world: World, node: int) -> None:
+    is_device = node < len(world.devices)
+    if is_device:
+        device.check_idle(world, node)
+    is_lost = hops.is_lost(world, node)
+    for _ in range(hops.ping(world, node)):
+        if is_device:
+            world.devices[node].heartbeat_joules += device.transmit(world.env, world.devices[node], 0.0)
+    if is_lost and is_device:
+        device.on_loss(world, node)
+    elif is_lost:
+        servers.on_loss(world, node)

@@ -1,4 +1,4 @@
-"""The device's observation of a request, as in runtime/node/device/observer.py, without the trends."""
+"""The device's observation of a request, as in runtime/node/device/observer.py."""
 
 from __future__ import annotations
 
@@ -6,55 +6,71 @@ from collections.abc import MutableSequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
 from drlctl.envs.simulation.compiled import device, hops, workers
-from drlctl.envs.simulation.compiled.events import request_of
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, UPLINK, WAN, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, DeviceTrends, SimulatedRequest, World
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.node.device.observer import SAFETY
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
+from drlctl.runtime.protocol.reports.trends import next_averages
 
 (
     DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
     UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE, WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN,
-    EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, RADIO_IDLE, NEIGHBOURS_LOAD,
-) = range(RAW_FIELDS.index("mean_neighbours_load"))  # fmt: skip
+    EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG, UPLINK_SPREAD,
+    MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
+) = range(len(RAW_FIELDS))  # fmt: skip
 """The rows, in the order of RAW_FIELDS."""
 
 
-def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]) -> None:
-    """Write the observation of the request that has just arrived into a column of zeros."""
+def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
+    """Write the observation of the request that has just arrived into a column of zeros. `gap_s`: as for `next_trends`."""
     env = world.env
-    uplink = env.hops[UPLINK]
+    node = request.nodes[DEVICE]
+    state = world.devices[node]
+    uplink = world.hops[node]
     raw[DEADLINE] = request.expires_at_s[DEVICE] - env.now_s
-    raw[ARRIVAL_RATE] = env.arrivals_per_s
-    raw[DEVICE_BACKLOG] = workers.backlog_s(env, DEVICE)
-    raw[NUM_IN_FLIGHT] = env.num_open - request.is_open
+    raw[ARRIVAL_RATE] = state.arrivals_per_s
+    raw[DEVICE_BACKLOG] = workers.backlog_s(world.nodes[node], env.now_s)
+    raw[NUM_IN_FLIGHT] = state.num_open - request.is_open
     if env.constants.radio_has_memory:
-        raw[RADIO_IDLE] = min(max(0.0, env.now_s - env.radio_free_at_s), LONGEST_IDLE_S)
-    _observe_requests(world, raw)
-    _observe_links(world, raw)
-    spare_s = device.spare_s(env, request)
+        raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
+    _observe_requests(world, state.first_open, raw)
+    _observe_links(world, node, raw)
+    spare_s = device.spare_s(world, request)
     is_avoided = uplink.heartbeat.is_unconfirmed and 0 <= spare_s < SAFETY * heartbeat.patience_s(uplink.heartbeat, uplink.estimate)
-    _observe_servers(world, uplink.heartbeat.is_reachable and not is_avoided, raw)
+    _observe_servers(world, node, uplink.heartbeat.is_reachable and not is_avoided, raw)
+    _observe_trends(state.trends, gap_s, raw)
 
 
-def _observe_requests(world: World, raw: MutableSequence[float]) -> None:
-    for number in range(world.env.first_open, world.env.num_arrived):
-        other = request_of(world, number)
+def _observe_requests(world: World, place: int, raw: MutableSequence[float]) -> None:
+    while place != NO_REQUEST:
+        other = world.requests[place]
+        place = other.following
         if device.follows_decision(other):
             raw[DEVICE_OWN] += other.demand.has_stages[DEVICE]
             raw[EDGE_OWN] += other.demand.has_stages[EDGE]
             raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
-            raw[UPLINK_BYTES] += 0 if other.was_sent else hops.bytes_of(other, UPLINK)
-            raw[WAN_BYTES] += hops.bytes_of(other, WAN)
-        elif other.is_open and other.is_decided:
+            raw[UPLINK_BYTES] += 0 if other.was_sent else hops.bytes_of(other, DEVICE)
+            raw[WAN_BYTES] += hops.bytes_of(other, EDGE)
+        elif other.is_decided:
             raw[DEVICE_OWN] += 1
 
 
-def _observe_links(world: World, raw: MutableSequence[float]) -> None:
+def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[float]) -> None:
+    averages = next_averages(trends, gap_s, raw[UPLINK_RATE], raw[EDGE_BACKLOG], raw[NEIGHBOURS_LOAD])
+    trends.num_requests += 1
+    raw[MEAN_GAP] = trends.gap_s = averages[0]
+    raw[RECENT_GAP] = trends.recent_gap_s = averages[1]
+    raw[MEAN_UPLINK_RATE] = trends.uplink_bytes_per_s = averages[2]
+    raw[UPLINK_SPREAD] = trends.uplink_spread = averages[3]
+    raw[MEAN_EDGE_BACKLOG] = trends.edge_backlog_s = averages[4]
+    raw[MEAN_NEIGHBOURS_LOAD] = trends.neighbours_load = averages[5]
+
+
+def _observe_links(world: World, node: int, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
-    uplink = world.env.hops[UPLINK]
-    transfers = hops.transfers_of(world, UPLINK)
+    uplink = world.hops[node]
+    transfers = hops.transfers_of(world, node)
     for transfer in transfers:
         raw[UPLINK_BYTES] += transfer.num_bytes
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
@@ -67,9 +83,9 @@ def _observe_links(world: World, raw: MutableSequence[float]) -> None:
     raw[NEIGHBOURS_LOAD] = uplink.above.others_load
 
 
-def _observe_servers(world: World, reaches_edge: bool, raw: MutableSequence[float]) -> None:
+def _observe_servers(world: World, node: int, reaches_edge: bool, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
-    uplink = world.env.hops[UPLINK]
+    uplink = world.hops[node]
     if reaches_edge:
         raw[EDGE_REACHABLE] = 1.0
         raw[EDGE_BACKLOG] = uplink.queue.backlog_s
@@ -90,7 +106,7 @@ def _observe_servers(world: World, reaches_edge: bool, raw: MutableSequence[floa
 
 def update_bytes(world: World) -> int:
     """Bytes of the training job's update that are not acknowledged."""
-    for transfer in hops.transfers_of(world, UPLINK):
+    for transfer in hops.transfers_of(world, TRAINER):
         if transfer.number == world.env.steps.transfer:
             return transfer.num_bytes
     return 0

@@ -69,7 +69,7 @@ class EndedBatch(msgspec.Struct, frozen=True, kw_only=True):
 
     env: np.ndarray
     request: np.ndarray
-    """Index of the request in its episode."""
+    """Id of the request in its episode (envs/workload.py)."""
     cost: np.ndarray
     terms: Mapping[str, np.ndarray]
     """`cost` by term."""

@@ -1,13 +1,14 @@
-"""The edge and the cloud, as in runtime/node/server.py."""
+"""The edges and the cloud, as in runtime/node/server.py."""
 
 from __future__ import annotations
 
 import math
 
 from drlctl.envs.simulation.compiled import hops, workers
-from drlctl.envs.simulation.compiled.events import request_of, schedule
+from drlctl.envs.simulation.compiled.events import schedule
 from drlctl.envs.simulation.compiled.state import (
     ACK,
+    DEVICE,
     EDGE,
     EXPIRED,
     LOSS,
@@ -16,10 +17,9 @@ from drlctl.envs.simulation.compiled.state import (
     PONG,
     REFUSAL,
     RESULT,
-    UPLINK,
     WAN,
     AboveReport,
-    Environment,
+    Hop,
     ScheduledEvent,
     SimulatedRequest,
     World,
@@ -31,72 +31,95 @@ from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT_S
 
 def on_work(world: World, event: ScheduledEvent) -> None:
     """A request has arrived. It is acknowledged with the queue that it has joined."""
-    tier = event.hop + 1
-    request = request_of(world, event.request)
+    node = world.nodes[event.hop].above
+    server = world.nodes[node]
+    tier = server.tier
+    request = world.requests[event.request]
     request.expires_at_s[tier] = event.at_s + event.time_s
+    work_s = request.demand.work_s[tier]
+    server.offered_s += work_s / server.cores
+    world.hops[event.hop].counted_s += work_s / server.cores
     has_job = request.demand.has_job[tier]
     due_at_s = request.expires_at_s[tier] - hops.remainder_s(world, tier, request)
-    is_refused = has_job and not workers.offer_job(world, tier, request.number, request.demand.work_s[tier], due_at_s)
+    is_refused = has_job and not workers.offer_job(world, node, request.place, work_s, due_at_s)
     ack = hops.send_down(world, event.hop, ACK, NO_REQUEST)
     ack.transfer = event.transfer
-    workers.report_queue(world.env, tier, ack.queue)
+    workers.report_queue(server, world.env.now_s, ack.queue)
     if is_refused:
-        hops.send_down(world, event.hop, REFUSAL, request.number)
+        hops.send_down(world, event.hop, REFUSAL, request.place)
     elif not has_job:
         on_computed(world, tier, request)
 
 
-def on_background(world: World) -> None:
-    """A request of another user has arrived at the edge."""
+def on_background(world: World, edge: int) -> None:
+    """A request of another user has arrived at an edge."""
     env = world.env
     env.next_background += 1
-    env.offered_s += env.constants.background_s / env.workers[EDGE].cores
-    workers.offer_job(world, EDGE, NO_REQUEST, env.constants.background_s, env.now_s + BACKGROUND_BUDGET_S)
+    world.nodes[edge].offered_s += env.constants.background_s / world.nodes[edge].cores
+    workers.offer_job(world, edge, NO_REQUEST, env.constants.background_s, env.now_s + BACKGROUND_BUDGET_S)
 
 
 def on_computed(world: World, tier: int, request: SimulatedRequest) -> None:
     """The tier has done its part of a request, and answers or sends it up."""
     kind = RESULT
     if request.demand.top > tier:
-        if not world.env.hops[WAN].heartbeat.is_reachable:
+        edge = request.nodes[EDGE]
+        if not world.hops[edge].heartbeat.is_reachable:
             kind = LOSS
-        elif hops.send_work(world, WAN, request):
-            schedule(world, EXPIRED, WAN, request.number, request.expires_at_s[EDGE])
+        elif hops.send_work(world, EDGE, request):
+            schedule(world, EXPIRED, edge, request.place, request.expires_at_s[EDGE])
             return
         else:
             kind = REFUSAL
-    hops.send_down(world, tier - 1, kind, request.number)
+    hops.send_down(world, request.nodes[tier - 1], kind, request.place)
 
 
 def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
     """The edge passes on the cloud's answer, or tells the device that there will be none."""
     if request.is_held[WAN]:
         request.is_held[WAN] = False
-        hops.send_down(world, UPLINK, kind, request.number)
+        hops.send_down(world, request.nodes[DEVICE], kind, request.place)
+
+
+def on_loss(world: World, edge: int) -> None:
+    """An edge has lost the cloud. It tells the devices of the requests that are there, the oldest first."""
+    while True:
+        oldest = NO_REQUEST
+        for place in range(world.env.num_places):
+            request = world.requests[place]
+            is_there = request.is_held[WAN] and request.nodes[EDGE] == edge
+            if is_there and (oldest == NO_REQUEST or request.arrival_s < world.requests[oldest].arrival_s):
+                oldest = place
+        if oldest == NO_REQUEST:
+            return
+        on_answer(world, world.requests[oldest], LOSS)
 
 
 def on_ping(world: World, event: ScheduledEvent) -> None:
     """Answer a ping or a probe."""
-    env = world.env
+    now_s = world.env.now_s
+    node = world.nodes[event.hop].above
+    server = world.nodes[node]
     pong = hops.send_down(world, event.hop, PONG, NO_REQUEST)
     pong.transfer = event.transfer
     pong.time_s = event.time_s
     pong.was_alone = event.was_alone
-    workers.report_queue(env, event.hop + 1, pong.queue)
-    if event.hop == UPLINK:
-        if event.kind == PING and env.now_s - env.counted_at_s >= SHORTEST_COUNT_S:
-            env.others_load = env.offered_s / (env.now_s - env.counted_at_s) if env.counted_at_s > -math.inf else 0.0
-            env.offered_s = 0.0
-            env.counted_at_s = env.now_s
-        _report_above(env, pong.above)
+    workers.report_queue(server, now_s, pong.queue)
+    if server.tier != EDGE:
+        return
+    hop = world.hops[event.hop]
+    if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
+        hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
+        hop.counted_s = server.offered_s
+        hop.counted_at_s = now_s
+    pong.above.others_load = hop.others_load
+    _report_above(world.hops[node], now_s, pong.above)
 
 
-def _report_above(env: Environment, report: AboveReport) -> None:
-    wan = env.hops[WAN]
+def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:
     hops.copy_queue(wan.queue, report.cloud)
     report.reaches_cloud = wan.heartbeat.is_reachable
-    report.cloud_age_s = hops.report_age_s(wan, wan.queue_at_s, env.now_s)
-    report.others_load = env.others_load
+    report.cloud_age_s = hops.report_age_s(wan, wan.queue_at_s, now_s)
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s
     report.wan_delay_s = wan.estimate.delay_s
-    report.wan_age_s = link_estimate.age_s(wan.estimate, env.now_s)
+    report.wan_age_s = link_estimate.age_s(wan.estimate, now_s)

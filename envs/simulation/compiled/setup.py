@@ -70,7 +70,6 @@ def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: i
         base_s=profile.overheads.base_s,
         look_s=difficulty.look_s if difficulty is not None and difficulty.targets else 0.0,
         max_in_flight=topology.max_in_flight,
-        max_waiting=max(topology.edge.max_waiting, topology.max_in_flight),
         idle_after_s=topology.idle_after_s,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,

@@ -1,7 +1,7 @@
 """The compiled simulator: N episodes of one scenario that advance together, by one decision per step.
 
-For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  All
-environments are at the same request index and end together.
+For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  A step decides
+the next request of any device, so all environments end together.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 POOL_SIZE = 256
-"""Number of episodes that a reset draws, at least one per environment.  Later episodes combine them."""
+"""Number of devices whose episodes a reset draws, with at least one episode per environment.  Later episodes combine them."""
 
 
 class SimStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,9 +73,9 @@ class VectorSim:
         self._varied_share = varied_share
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
-        self.num_requests = scenario.workload.num_requests
+        self.num_requests = scenario.num_requests
         self.num_envs = num_envs
-        self._pool_size = max(pool_size, num_envs)
+        self._pool_size = max(pool_size // scenario.topology.num_devices, num_envs)
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
@@ -140,6 +140,11 @@ class VectorSim:
     def at_s(self) -> np.ndarray:
         """[N] arrival times of the observed requests, in seconds since the start of the episode."""
         return self._batch.at_s
+
+    @property
+    def request_ids(self) -> np.ndarray:
+        """[N] ids of the observed requests (envs/workload.py)."""
+        return self._batch.request_ids
 
     @property
     def pending_cost(self) -> np.ndarray:

@@ -1,6 +1,7 @@
 """The state of a simulated environment. Each class becomes a record in an array, so that a copy of the arrays is a copy of the state.
 
-Tiers are numbered from the device on: 0, 1, 2. Hop 0 is the uplink, and hop 1 is the wan. Times are those of the event-driven simulator.
+Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come first. A hop is the link from a node
+to the node above, and has the number of its lower node. Times are those of the event-driven simulator.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)
 UPLINK, WAN = range(2)
-NO_REQUEST = -1
+"""The hops of a request, numbered like their lower tiers."""
+NO_REQUEST = NO_NODE = -1
+TRAINER = 0
+"""The device that takes part in a training job."""
 WORK, PING, PROBE, ACK, PONG, RESULT, REFUSAL, LOSS, DECIDED, EXPIRED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(14)
 """Kinds of events. Those up to LOSS are messages on a hop, and from ACK on they go down. LOSS is the Failure `peer_lost`."""
 
@@ -35,7 +39,6 @@ class Constants:
     look_s: float
     """From the arrival of a request to its observation."""
     max_in_flight: int
-    max_waiting: int
     idle_after_s: float
     hedge: bool
     result_bytes: int
@@ -69,9 +72,17 @@ class Demand:
 
 @dataclass(slots=True)
 class SimulatedRequest:
-    """A request, from its arrival until no node has it."""
+    """A request, from its arrival until no node has it. Events and jobs refer to it by its `place` in `World.requests`."""
 
+    place: int
+    following: int
+    """The place of the next in its list: the open requests of its device, the ended ones, or the free places."""
+    num_users: int
+    """Events and jobs that refer to it, and 1 until the caller has its outcome."""
     number: int
+    """Among the requests of its device."""
+    nodes: Annotated[list[int], 3]
+    """The node of each tier."""
     arrival_s: float
     more_bytes: float
     """By which its picture file is larger than the mean."""
@@ -88,8 +99,6 @@ class SimulatedRequest:
     hedge_at_s: float
     was_sent: bool
     is_answered: bool
-    is_taken: bool
-    """Whether the caller has its outcome."""
     duration_s: float
     """Until its outcome."""
     busy_s: float
@@ -103,17 +112,20 @@ class QueuedJob:
 
     request: int
     work_s: float
-    """If it is alone on its tier."""
+    """If it is alone on its node."""
     started_at_s: float
     done_at_s: float
 
 
 @dataclass(slots=True)
-class TierWorkers:
-    """The workers of a tier. Its jobs are a ring in `World.jobs`: those that run are before `first`, and those that wait from there on."""
+class NodeWorkers:
+    """The workers of a node. Its jobs are a ring in `World.jobs`: those that run are before `first`, and those that wait from there on."""
 
+    tier: int
+    above: int
     cores: int
     speedup: float
+    max_waiting: int
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
@@ -122,6 +134,17 @@ class TierWorkers:
     """When the next job ends."""
     idle_at_s: float = 0.0
     """When the last of the started jobs ends."""
+    offered_s: float = 0.0
+    """All work so far that other nodes and users have offered, for each core."""
+
+
+@dataclass(slots=True)
+class NodeTimer:
+    """The next thing that a node does by itself."""
+
+    at_s: float = math.inf
+    what: int = 0
+    node: int = 0
 
 
 @dataclass(slots=True)
@@ -199,10 +222,15 @@ class Hop:
     above: AboveReport = field(default_factory=AboveReport)
     pong_at_s: float = 0.0
 
+    counted_s: float = 0.0
+    """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`."""
+    counted_at_s: float = -math.inf
+    others_load: float = 0.0
+
 
 @dataclass(slots=True)
 class LocalSteps:
-    """The device's part of a training job."""
+    """The first device's part of a training job."""
 
     down: Direction
     """The weights have a line of their own."""
@@ -228,49 +256,76 @@ class LocalSteps:
 
 
 @dataclass(slots=True)
-class Environment:
-    """All of an environment that has a fixed size."""
+class DeviceTrends:
+    """The fields of `Trends` (runtime/messages/telemetry.py)."""
 
-    constants: Constants
-    zero_s: float
-    hops: Annotated[list[Hop], 2]
-    steps: LocalSteps
-    workers: Annotated[list[TierWorkers], 3]
-    now_s: float = 0.0
-    num_events: int = 0
-    num_scheduled: int = 0
+    num_requests: int = 0
+    gap_s: float = 0.0
+    recent_gap_s: float = 0.0
+    uplink_bytes_per_s: float = 0.0
+    uplink_spread: float = 0.0
+    edge_backlog_s: float = 0.0
+    neighbours_load: float = 0.0
 
+
+@dataclass(slots=True)
+class DeviceState:
+    """What a device has beside its workers and its hop."""
+
+    retries: float
     num_arrived: int = 0
     num_open: int = 0
-    first_open: int = 0
-    first_untaken: int = 0
-    first_kept: int = 0
-    """No node has an earlier request, so its place in the ring is free."""
+    first_open: int = NO_REQUEST
     next_hedge_at_s: float = math.inf
-    retries: float = 0.0
     arrivals_per_s: float = 0.0
     arrived_at_s: float = -math.inf
     used_at_s: float = math.inf
     radio_free_at_s: float = -math.inf
     heartbeat_joules: float = 0.0
+    trends: DeviceTrends = field(default_factory=DeviceTrends)
 
+
+@dataclass(slots=True)
+class Environment:
+    """What an environment has only once."""
+
+    constants: Constants
+    zero_s: float
+    steps: LocalSteps
+    now_s: float = 0.0
+    num_events: int = 0
+    num_scheduled: int = 0
     next_background: int = 0
     """Index into `World.background_s`, where each episode ends with an infinite time."""
-    offered_s: float = 0.0
-    """Background work since `counted_at_s`."""
-    counted_at_s: float = -math.inf
-    others_load: float = 0.0
+
+    num_open: int = 0
+    undecided: int = NO_REQUEST
+    """The request that was observed last, until its decision."""
+    first_ended: int = NO_REQUEST
+    first_free: int = NO_REQUEST
+    num_places: int = 0
+    """Places of `World.requests` that have been used."""
+
+    most_open: int = 0
+    """The most so far on one device. This and the next two say when the lists must grow."""
+    most_jobs: int = 0
+    most_transfers: int = 0
 
 
 class World(NamedTuple):
     """One environment with its lists and tables."""
 
     env: Environment
+    devices: list[DeviceState]
+    nodes: list[NodeWorkers]
+    hops: list[Hop]
+    timers: list[NodeTimer]
+    """A tree from index 1 on. Its second half has the timers of the nodes, and each parent is the earlier of its two children."""
     requests: list[SimulatedRequest]
-    """A ring, by number."""
     events: list[ScheduledEvent]
     """A binary heap from index 1 on. Index 0 has the event that is being handled."""
     jobs: list[list[QueuedJob]]
+    """By node."""
     transfers: list[list[NumberedTransfer]]
     """By hop, the oldest first."""
     rates: Sequence[float]
@@ -279,9 +334,13 @@ class World(NamedTuple):
 
 
 class Worlds(NamedTuple):
-    """The same for N environments. The first five are arrays of records, [N, ...], whose last size is a power of two."""
+    """The same for N environments. Those in STATE are arrays of records, [N, ...]."""
 
     envs: Any
+    devices: Any
+    nodes: Any
+    hops: Any
+    timers: Any
     requests: Any
     events: Any
     jobs: Any
@@ -289,6 +348,9 @@ class Worlds(NamedTuple):
     rates: Any
     background_s: Any
     backups_s: Any
+
+
+STATE = Worlds._fields[: Worlds._fields.index("rates")]
 
 
 @cache

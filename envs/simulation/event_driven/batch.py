@@ -46,7 +46,7 @@ class EventSim:
         self._varied_share = varied_share
         self.cost_model = catalogued(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
-        self.num_requests = scenario.workload.num_requests
+        self.num_requests = scenario.num_requests
         self.num_envs = num_envs
         self._expected_error = expected_error
         self._constants = SimulationConstants(scenario, profile, split)
@@ -107,6 +107,11 @@ class EventSim:
 
     def _take_loss_drop(self) -> np.ndarray:
         return np.array([episode.job.rounds.take_loss_drop()[0] if episode.job is not None else 0.0 for episode in self._episodes])
+
+    @property
+    def request_ids(self) -> np.ndarray:
+        """[N] ids of the observed requests."""
+        return np.array([request.observation.request_id for request in self._requests])
 
     @property
     def pending_cost(self) -> np.ndarray:

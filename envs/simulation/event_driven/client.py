@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import draw_requests
-from drlctl.runtime.messages import Decided, Decision, Observation, StartEpisode, Submit
-from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.messages import Decided, Decision, StartEpisode, Submit
+from drlctl.runtime.node.device.machine import DeviceMachine
 
 CONTROLLER = b"the simulator"
-_DEVICE_SALT = 14
 
 
 class DeviceClient:
-    """Sends the requests of one seed, and their decisions, to a device."""
+    """Sends the requests of one device, and their decisions, to that device."""
 
-    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int = 0) -> None:
+    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int) -> None:
         """`index`: index of the device."""
+        assert isinstance(device.machine, DeviceMachine)
         self.device = device
+        self.machine = device.machine
         self._constants = constants
         self._clock = clock
         self._seed = seed
-        self._index = index
-        self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples)
+        self.first_id = index * constants.scenario.workload.num_requests
+        """Of its requests in the episode.  The device and the methods of this class count them from 0."""
+        self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples, index)
         self.inputs: dict[int, SimulatedInput] = {}
         """Request id -> input, for requests that were sent."""
 
@@ -48,7 +48,7 @@ class DeviceClient:
     def _submit(self, request_id: int) -> None:
         scenario = self._constants.scenario
         example = int(self.requests.example[request_id])
-        own_picture = -1 - request_id - self._index * scenario.workload.num_requests  # unique among the requests of all devices
+        own_picture = -1 - request_id - self.first_id  # unique among the requests of all devices
         self.inputs[request_id] = SimulatedInput(example, own_picture if self.requests.perturbed[request_id] else example)
         workload = scenario.workload
         submit = Submit(
@@ -60,18 +60,3 @@ class DeviceClient:
         )
         payload = self._constants.payloads.make(self.inputs[request_id], next(iter(self._constants.profile.variants)), 0)
         self.device.receive("down", b"client", submit, payload)
-
-
-class OtherClient(DeviceClient):
-    """The client of a further device, whose requests a policy decides."""
-
-    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int) -> None:
-        """`seed`: the episode's, from which the device's own seed is drawn."""
-        own_seed = int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, index]).integers(2**31))
-        super().__init__(constants, clock, device, own_seed, index)
-        device.client = self._receive
-
-    def _receive(self, send: Send) -> None:
-        """Decide a request if the device sends an observation; ignore other messages."""
-        if isinstance(message := send.message, Observation):
-            self.decide(message.request_id, self._constants.decide_for_others(message))

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable
 
 import msgspec
 
-from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.training_job import training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
@@ -19,15 +16,13 @@ from drlctl.envs.simulation.manifests import TierManifest, tier_manifests
 from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
-from drlctl.runtime.errors import InvalidProfile, SystemFailure
+from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredictor, ExitDifficulty
-from drlctl.runtime.messages import TIERS, Decision, Observation, Tier
+from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs.raw import spec_of
-
-Decide = Callable[[Observation], Decision]
 
 
 class SimulationConstants:
@@ -59,8 +54,6 @@ class SimulationConstants:
         self.background = background_decision(scenario.background, profile.model, profile.exit_ends)
         if self.background.variant not in profile.variants:
             raise InvalidProfile(f"background.variant {self.background.variant!r} was not profiled; use one of {sorted(profile.variants)}")
-        self.decide_for_others = _least_cost(scenario, profile, split) if scenario.topology.num_devices > 1 else _no_other_device
-        """Decides the requests of the further devices."""
         self.fixed_fractions = {tier: {profile.model: self._fixed_fractions(tier)} for tier in TIERS}
 
     def _set_nodes(self, scenario: Scenario) -> None:
@@ -104,17 +97,6 @@ class SimulationConstants:
                 f"the profile of {profile.model!r} has no times of batches; measure it again, or set {tier}.batching.fixed_fraction"
             )
         return {name: fraction for name, fraction in measured.items() if fraction is not None}
-
-
-def _least_cost(scenario: Scenario, profile: Profile, split: str) -> Decide:
-    """The greedy policy: the decision of the catalogue with the least predicted cost."""
-    cost_model = catalogued(scenario, profile, split)
-    predictor = Predictor(cost_model)
-    return lambda observation: cost_model.decisions[int(predictor.predict_one(observation).cost.argmin())]
-
-
-def _no_other_device(observation: Observation) -> Decision:
-    raise SystemFailure(f"request {observation.request_id} belongs to a second device, and the scenario has only one")
 
 
 def needs_pictures(scenario: Scenario) -> bool:

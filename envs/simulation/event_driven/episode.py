@@ -7,11 +7,12 @@ the outcome of a request without a decision; `uplink_s` and `wan_s` half before 
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 
 import msgspec
 
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.simulation.event_driven.client import DeviceClient, OtherClient
+from drlctl.envs.simulation.event_driven.client import DeviceClient
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import Pictures
@@ -20,9 +21,8 @@ from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import simulated_nodes
 from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import BOOT_S, first_pings_s, time_zero_s
-from drlctl.envs.workload import background_work, draw_background
+from drlctl.envs.workload import background_work, draw_all_requests, draw_background
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.emulation import line_of
 from drlctl.runtime.protocol.events import RestartLinks, Send
@@ -34,7 +34,7 @@ BACKGROUND_PEER = b"background"
 
 
 class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request that has arrived at the device."""
+    """A request that has arrived at a device."""
 
     observation: Observation
     needs_decision: bool = True
@@ -42,20 +42,18 @@ class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventEpisode:
-    """The episode of one seed, which begins with empty queues."""
+    """The episode of one seed, which begins with empty queues.  Requests have the ids of envs/workload.py."""
 
     def __init__(self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None) -> None:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._constants = constants
         self._clock = Clock()
         self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
-        first, *others = (self.nodes[config.name] for config in constants.configs if config.tier == "device")
-        assert isinstance(first.machine, DeviceMachine)
-        self._device = first.machine
-        self._client = DeviceClient(constants, self._clock, first, seed)
-        self._others = [OtherClient(constants, self._clock, device, seed, index) for index, device in enumerate(others, start=1)]
-        first.client = self._receive
-        self.requests = self._client.requests
+        devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
+        self._clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
+        for client in self._clients:
+            client.device.client = partial(self._receive, client)
+        self.requests = draw_all_requests(constants.scenario.workload, seed, constants.num_examples, len(devices))
         self._arrived: deque[ArrivedRequest] = deque()
         self._observed: set[int] = set()
         self._abandoned: set[int] = set()
@@ -73,14 +71,15 @@ class EventEpisode:
         return self.num_ended == len(self.requests.arrival_s)
 
     def next_request(self) -> ArrivedRequest | None:
-        """Simulate until a request arrives at the device.  Returns None after the end of the episode."""
+        """Simulate until a request arrives at a device.  Returns None after the end of the episode."""
         while not self._arrived and not self.over:
             self._clock.step()
         return self._arrived.popleft() if self._arrived else None
 
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
-        self._client.decide(request_id, decision)
+        client = self._client_of(request_id)
+        client.decide(request_id - client.first_id, decision)
 
     def abandon(self, request_id: int) -> None:
         """End a request for which there will be no decision, as if the device had refused it."""
@@ -95,6 +94,9 @@ class EventEpisode:
         ended = tuple(self._ended)
         self._ended = []
         return ended
+
+    def _client_of(self, request_id: int) -> DeviceClient:
+        return self._clients[request_id // self._constants.scenario.workload.num_requests]
 
     # ------------------------------------------------------------ before time zero
 
@@ -111,17 +113,18 @@ class EventEpisode:
 
     def _schedule(self, seed: int) -> None:
         """Schedule the requests of all clients and the background load."""
-        for client in (self._client, *self._others):
+        for client in self._clients:
             client.plan(self._zero_s)
         config = self._constants.scenario.background
-        for index, at_s in enumerate(draw_background(config, seed, float(self.requests.arrival_s[-1])).tolist()):
+        for index, at_s in enumerate(draw_background(config, seed, float(self._clients[0].requests.arrival_s[-1])).tolist()):
             self._clock.at(self._zero_s + at_s, self._send_background, index)
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
         """Schedule the training job from time zero to the last arrival."""
         topology = self._constants.topology
-        connection = self._device.node.peers.up
-        uplink = self._client.device.links.up
+        client = self._clients[0]
+        connection = client.machine.node.peers.up
+        uplink = client.device.links.up
         assert connection is not None, "a simulated device has an edge"
         assert uplink is not None, "simulated links are emulated"
         downlink = EmulatedLink(topology.uplink.down_rate, line_of(topology.uplink), "uplink", "down", topology.telemetry_period_s)
@@ -129,8 +132,8 @@ class EventEpisode:
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
         others = OtherClients(topology.uplink, job.num_clients, seed, self._zero_s)
         simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, others, self._zero_s, last_s)
-        self._device.job = simulated
-        self._client.device.interrupt = simulated.interrupt
+        client.machine.job = simulated
+        client.device.interrupt = simulated.interrupt
         return simulated
 
     # ------------------------------------------------------------ background load
@@ -143,10 +146,12 @@ class EventEpisode:
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
         self.nodes["edge"].receive("down", BACKGROUND_PEER, work, payload)
 
-    # ------------------------------------------------------------ messages from the device
+    # ------------------------------------------------------------ messages from the devices
 
-    def _receive(self, send: Send) -> None:
+    def _receive(self, client: DeviceClient, send: Send) -> None:
         message = send.message
+        if client.first_id and isinstance(message, Observation | Outcome):
+            message = msgspec.structs.replace(message, request_id=client.first_id + message.request_id)
         if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownAnswers
             message = msgspec.structs.replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
         match message:
@@ -179,17 +184,20 @@ class EventEpisode:
         now_s = self._clock.now_s
         scenario = self._constants.scenario
         expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
-        hosted = self._device.node.models.find(scenario.model)
+        client = self._client_of(request_id)
+        device = client.machine
+        hosted = device.node.models.find(scenario.model)
         request = DeviceRequest(
             task=Task(request_id=request_id, hosted=hosted, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
             submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
-            difficulty=self._constants.difficulty_of(self._client.inputs[request_id].example),
+            difficulty=self._constants.difficulty_of(client.inputs[request_id - client.first_id].example),
         )
-        return self._device.observer.observe(request, self._device.job.view(now_s), now_s)
+        return device.observer.observe(request, device.job.view(now_s), now_s)
 
     def _finish(self, outcome: Outcome) -> None:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""
-        simulated_input = self._client.inputs[outcome.request_id]
+        client = self._client_of(outcome.request_id)
+        simulated_input = client.inputs[outcome.request_id - client.first_id]
         profile = self._constants.profile
         leakage = profile.leakage_of(outcome)
         joules = outcome.energy_joules

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.constants import Decide, SimulationConstants
+from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import EventEpisode
 from drlctl.envs.system import JobReport, SystemStep
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.errors import DrlctlError, SystemFailure
-from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
+from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.messages import Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 
@@ -20,7 +20,7 @@ class EventSystem:
 
     For the same seed, arrivals, inputs, link rates, jitter and background load are those of the live system.
 
-    With several devices, the caller decides the requests of the first one.  A policy decides the others (`decide_for_others`).
+    The caller decides the requests of all devices, in the order of their arrival.  Their ids are those of envs/workload.py.
     Raises InvalidProfile if the profile does not fit the scenario.
     """
 
@@ -30,7 +30,6 @@ class EventSystem:
         self.profile = profile
         self.cost_model = build_cost_model(profile, scenario, split=split)
         self._constants = SimulationConstants(scenario, profile, split, examples)
-        self._least_cost = self._constants.decide_for_others
         self._episode: EventEpisode | None = None
         self._request_id = -1
 
@@ -38,20 +37,6 @@ class EventSystem:
         """See System and TrainingSystem."""
         self._episode = EventEpisode(self._constants, seed, tau)
         return self._next_step(self._episode)
-
-    def decide_for_others(self, decide: Decide) -> None:
-        """Decide the requests of the further devices with this function, from the next episode on.
-
-        By default, and if it raises DrlctlError, the decision with the least predicted cost is used.
-        """
-
-        def decide_or_fall_back(observation: Observation) -> Decision:
-            try:
-                return self._valid(decide(observation))
-            except DrlctlError:
-                return self._least_cost(observation)
-
-        self._constants.decide_for_others = decide_or_fall_back
 
     def execute(self, decision: Decision) -> SystemStep:
         """See System.  Raises InvalidDecision for a decision that the profiled model cannot execute."""

@@ -9,7 +9,7 @@ from drlctl.experiments.results.columns import Results, paired
 from drlctl.experiments.results.difference import Difference, difference
 
 WINDOW_S = 1.0
-"""The load of a request is the number of arrivals in this time before it."""
+"""The load of a request is the number of arrivals at all devices in this time before it."""
 LEVELS = ("light", "medium", "heavy")
 """Terciles of the requests by their load."""
 
@@ -62,4 +62,5 @@ def _row(level: str, loads: np.ndarray, arm: Results, reference: Results) -> Loa
 
 def _recent_arrivals(arrival_s: np.ndarray) -> np.ndarray:
     """For each request of an episode, the number of requests that arrived in the `WINDOW_S` before it."""
-    return np.arange(len(arrival_s)) - np.searchsorted(arrival_s, arrival_s - WINDOW_S)
+    in_order_s = np.sort(arrival_s)
+    return np.searchsorted(in_order_s, arrival_s) - np.searchsorted(in_order_s, arrival_s - WINDOW_S)

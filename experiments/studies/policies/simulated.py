@@ -7,6 +7,7 @@ compiled one if that can run them all, and otherwise the event-driven one, which
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -15,7 +16,7 @@ from typing import NamedTuple, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from drlctl.agents.policy import BatchPolicy, LearningPolicy, NoDecision, Policy, TauRule
+from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.objective import TRAINING_TERM
@@ -27,7 +28,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_compiled
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
 from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
+from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
@@ -41,6 +42,8 @@ FIRST_SEED = 700_000
 """Seed of the first episode.  Training and tuning use other seeds."""
 NUM_TOGETHER = 256
 """Episodes that the compiled simulator runs at the same time."""
+MOST_DEVICES_TOGETHER = 16_384
+"""The same for the devices of all those episodes, which limits the memory."""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
 """The columns that are quantities of the same name (envs/objective.py)."""
 
@@ -82,8 +85,7 @@ class Clairvoyant:
 def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
-    are_batched = all(hasattr(policy, "choose") and not isinstance(policy, LearningPolicy) for policy in deciders)
-    return "compiled" if are_batched and is_compiled(scenario) else "event-driven"
+    return "compiled" if all(map(is_batched, deciders)) and is_compiled(scenario) else "event-driven"
 
 
 def simulate(
@@ -120,12 +122,13 @@ def simulate(
 def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources())
-    episodes = (run_episode(system, policy, seed, num_requests=scenario.workload.num_requests, fallback=fallback) for seed in seeds)
+    episodes = (run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback) for seed in seeds)
     return join_episodes([results_of(annotator.records(episode)) for episode in episodes])
 
 
 def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
-    blocks = (seeds[first : first + NUM_TOGETHER] for first in range(0, len(seeds), NUM_TOGETHER))
+    size = min(NUM_TOGETHER, math.ceil(MOST_DEVICES_TOGETHER / scenario.topology.num_devices))
+    blocks = (seeds[first : first + size] for first in range(0, len(seeds), size))
     return join_episodes([_run_together(scenario, profile, block, policy) for block in blocks])
 
 
@@ -142,8 +145,9 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     if rule is not None:
         rule.reset(seeds[0])
     raw = sim.reset(seeds, tau)
-    for request in range(sim.num_requests):
-        columns["arrival_s"][0, :, request] = sim.at_s
+    columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
+    for _ in range(sim.num_requests):
+        columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
         step = sim.step(policy.choose(raw), job.rows_of(rule.choose_taus(raw)) if job is not None and rule is not None else None)
         for name, values in _values_of(step.ended).items():
             columns[name][0, step.ended.env, step.ended.request] = values

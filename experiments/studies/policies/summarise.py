@@ -73,7 +73,7 @@ def summarise(
         command=info.command,
         seed=info.seed,
         seeds=info.seeds,
-        requests_per_episode=scenario.workload.num_requests,
+        requests_per_episode=scenario.num_requests,
         created_at=info.created_at,
         versions=info.versions,
         system="live" if simulator is None else "simulated",

@@ -13,7 +13,7 @@ from drlctl.agents.learned.bundle import save_bundle
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.experiments.running.rollout import PlayedEpisode, RemotePolicy, run_episode, run_side_by_side
+from drlctl.experiments.running.rollout import PlayedEpisode, RemotePolicy, run_episode, run_on_all_devices
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session
@@ -48,18 +48,17 @@ def learned(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
         yield RemotePolicy(name="learned", endpoint=running.address)
 
 
-def check(episode: PlayedEpisode) -> None:
+def check(episode: PlayedEpisode, num_requests: int = SCENARIO.workload.num_requests) -> None:
     """Check that every request has the decision of its device's controller."""
-    assert sorted(outcome.request_id for outcome in episode.outcomes) == list(range(SCENARIO.workload.num_requests))
+    assert sorted(outcome.request_id for outcome in episode.outcomes) == list(range(num_requests))
     assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {("ok", "controller")}
 
 
 def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSystem, learned: RemotePolicy) -> None:
     """One daemon decides for two devices at the same time."""
-    episodes = run_side_by_side(first, learned, (1, 2), num_requests=SCENARIO.workload.num_requests)
-    for episode in episodes:
-        check(episode)
-    assert any(outcome.link_bytes[0] for episode in episodes for outcome in episode.outcomes)
+    episode = run_on_all_devices(first, learned, 1, num_requests=SCENARIO.num_requests)
+    check(episode, SCENARIO.num_requests)
+    assert any(outcome.link_bytes[0] for outcome in episode.outcomes)
 
 
 def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: RemotePolicy) -> None:

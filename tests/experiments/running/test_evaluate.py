@@ -20,7 +20,7 @@ from drlctl.experiments.results.records import RecordWriter, by_policy, read_rec
 from drlctl.experiments.running.evaluate import Evaluation, evaluate, for_evaluation, schedule
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
 from drlctl.experiments.running.rollout import EvaluatedPolicy, RemotePolicy
-from drlctl.runtime.errors import InvalidInput, SystemFailure
+from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.topology import Topology
 from tests.envs.profiles import make_observation, make_profile, make_scenario
@@ -71,8 +71,8 @@ def test_turns_are_fair() -> None:
     """Policies run seed by seed, each at every position about equally often."""
     names = list("abcdefgh")
     turns = schedule(names, [1, 2, 3, 4])
-    assert [seeds for _, seeds in turns] == [(seed,) for seed in (1, 2, 3, 4) for _ in names]
-    places = {name: [turns[8 * index : 8 * index + 8].index((name, (index + 1,))) for index in range(4)] for name in names}
+    assert [seed for _, seed in turns] == [seed for seed in (1, 2, 3, 4) for _ in names]
+    places = {name: [turns[8 * index : 8 * index + 8].index((name, index + 1)) for index in range(4)] for name in names}
     assert all(abs(np.mean(place) - 3.5) <= 0.5 for place in places.values())
 
 
@@ -88,20 +88,18 @@ class Device(QueueSystem):
         return super().reset(seed, controller)
 
 
-def test_devices_play_different_seeds_at_the_same_time() -> None:
-    """Two devices run different seeds at the same time, with the same records as one device."""
+def test_all_devices_run_an_episode_at_the_same_time() -> None:
+    """The requests of the second device follow those of the first, and its policy draws other random numbers."""
     together = threading.Barrier(2)
-    policy, seeds = {"random": toy_policies()["random"]}, (1, 2, 3, 4)
-    evaluated = evaluate(SCENARIO, lambda: Device(together, [Device(together)]), policy, seeds)
-    alone = evaluate(SCENARIO, lambda: QueueSystem(SCENARIO), policy, seeds)
+    policy = {"random": toy_policies()["random"]}
+    fleet = msgspec.structs.replace(SCENARIO, topology=Topology(num_devices=2))
+    evaluated = evaluate(fleet, lambda: Device(together, [Device(together)]), policy, [1])
+    alone = evaluate(SCENARIO, lambda: QueueSystem(SCENARIO), policy, [1]).records
     assert evaluated.failures == ()
-    assert [(record.key, record.cost) for record in evaluated.records] == [(record.key, record.cost) for record in alone.records]
-
-
-def test_devices_share_the_seeds_evenly() -> None:
-    """The number of seeds must be a multiple of the number of devices."""
-    with pytest.raises(InvalidInput, match="a multiple of 2 seeds, got 3"):
-        for_evaluation(msgspec.structs.replace(SCENARIO, topology=Topology(num_devices=2)))
+    first, second = evaluated.records[: len(alone)], evaluated.records[len(alone) :]
+    assert [(record.key, record.device, record.cost) for record in first] == [(record.key, 0, record.cost) for record in alone]
+    assert [(record.request_id, record.device) for record in second] == [(len(alone) + number, 1) for number in range(len(alone))]
+    assert [record.decision for record in second] != [record.decision for record in first]
 
 
 def test_a_policy_sees_an_episode_as_it_would_alone() -> None:

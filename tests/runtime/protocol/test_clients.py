@@ -154,7 +154,7 @@ def test_episodes_can_start_side_by_side() -> None:
     edge = make_node()
     starts = [message for peer in (A, B) for message in sent(edge.handle(start(peer, 1.0)), "up") if isinstance(message, StartEpisode)]
     assert starts[0].client != starts[1].client
-    edge.handle(received(Ack(request_id=-2), at_s=1.05, source="up"))  # the last probe has measured the link
+    edge.handle(received(Ack(request_id=-1), at_s=1.05, source="up"))  # one probe measures the link for both
     for peer, message in zip((B, A), reversed(starts), strict=True):
         out = edge.handle(received(EpisodeStarted(seed=1, client=message.client), at_s=1.1, source="up"))
         assert messages_to(out, peer) == [EpisodeStarted(seed=1)]

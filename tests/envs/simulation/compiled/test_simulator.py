@@ -39,6 +39,8 @@ SEEDS = (101, 102)
 RECEIVING = RadioPower(states=RadioStates(receive_slope_watts_per_byte_per_s=1e-6))
 """Radio power without promotion and tail energy."""
 PRICED = Objective(leakage=0.3, memory_per_byte=1e-9, uplink_per_byte=1e-6, wan_per_byte=2e-6)
+OUTAGES = CellularRate(median_bytes_per_s=2e6, fade_every_s=1.0, fade_s=0.7, fade_factor=1e-6)
+BREAKING = LinkConfig(rate=OUTAGES, delay_s=0.005, jitter_s=0.002, loss=0.02)
 
 
 def changed(**places: object) -> Scenario:
@@ -56,8 +58,6 @@ def worlds() -> dict[str, Scenario]:
     """Scenarios that together use every branch of the simulator."""
     wild = CellularRate(median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.01)
     varying = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)
-    outages = CellularRate(median_bytes_per_s=2e6, fade_every_s=1.0, fade_s=0.7, fade_factor=1e-6)
-    breaking = LinkConfig(rate=outages, delay_s=0.005, jitter_s=0.002, loss=0.02)
     return {
         "congested": busy_scenario(),
         "every term priced": changed(objective=PRICED),
@@ -74,8 +74,8 @@ def worlds() -> dict[str, Scenario]:
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
         "a radio that stays awake": changed(objective=PRICED, topology__radio_power=RADIOS["lte"]),
         "a radio that often sleeps": changed(objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0),
-        "outages and loss": changed(topology__uplink=breaking, topology__wan=breaking, workload__rate_per_s=10.0),
-        "no hedging": changed(topology__uplink=breaking, topology__hedge=False, workload__rate_per_s=10.0),
+        "outages and loss": changed(topology__uplink=BREAKING, topology__wan=BREAKING, workload__rate_per_s=10.0),
+        "no hedging": changed(topology__uplink=BREAKING, topology__hedge=False, workload__rate_per_s=10.0),
         "a device that rests": changed(
             topology__idle_after_s=1.0, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=0.4, workload__burst_rate_per_s=0.4
         ),

@@ -6,16 +6,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.heuristics.selection import Static
 from drlctl.envs.make import shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.supported import event_driven_features
-from drlctl.experiments.running.rollout import run_episode
-from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import Decision, Outcome
+from drlctl.envs.workload import draw_all_requests
+from drlctl.experiments.running.rollout import run_on_all_devices
+from drlctl.runtime.messages import Decision, Observation
 
 pytestmark = pytest.mark.slow
 
@@ -30,72 +28,63 @@ def scenario_of(num_devices: int, num_requests: int = 80, **topology: object) ->
     return msgspec.structs.replace(calm, topology=replaced, workload=workload)
 
 
-def run_on_edge(system: EventSystem, seed: int, beside: Decision) -> list[Outcome]:
-    """Run an episode in which the observed device sends everything to the edge, and the others decide as `beside`."""
-    system.decide_for_others(lambda _: beside)
-    step = system.reset(seed)
+def first_latencies_s(scenario: Scenario, beside: Decision) -> list[float]:
+    """The latencies of the first device, which sends everything to the edge while the others decide as `beside`."""
+    system = EventSystem(scenario, shipped_profile("digits-cnn"))
+    step = system.reset(5)
     outcomes = list(step.outcomes)
     while step.observation is not None:
-        step = system.execute(ON_EDGE)
+        step = system.execute(ON_EDGE if step.observation.request_id < 80 else beside)
         outcomes += step.outcomes
-    return sorted(outcomes, key=lambda outcome: outcome.request_id)
-
-
-def latencies_s(outcomes: list[Outcome]) -> list[float]:
-    return [outcome.latency_s for outcome in outcomes]
+    assert sorted(outcome.request_id for outcome in outcomes) == list(range(scenario.num_requests))
+    return [outcome.latency_s for outcome in sorted(outcomes, key=lambda outcome: outcome.request_id)[:80]]
 
 
 def test_local_devices_do_not_affect_others() -> None:
-    """Devices that compute locally do not change the others' latencies."""
-    profile = shipped_profile("digits-cnn")
-    alone = run_on_edge(EventSystem(scenario_of(1), profile), 5, ON_DEVICE)
-    beside = run_on_edge(EventSystem(scenario_of(4), profile), 5, ON_DEVICE)
-    assert latencies_s(beside) == pytest.approx(latencies_s(alone), abs=1e-9)
+    assert first_latencies_s(scenario_of(4), ON_DEVICE) == pytest.approx(first_latencies_s(scenario_of(1), ON_DEVICE), abs=1e-9)
 
 
 def test_devices_on_one_edge_delay_each_other() -> None:
-    """Mean latency rises with each device that uses the same edge."""
-    profile = shipped_profile("digits-cnn")
-    by_number = [run_on_edge(EventSystem(scenario_of(number), profile), 5, ON_EDGE) for number in (1, 2, 3)]
-    assert all([outcome.request_id for outcome in outcomes] == list(range(80)) for outcomes in by_number)
-    means_s = [np.mean(latencies_s(outcomes)) for outcomes in by_number]
+    means_s = [np.mean(first_latencies_s(scenario_of(number), ON_EDGE)) for number in (1, 2, 3)]
     assert means_s == sorted(means_s)
     assert means_s[2] > means_s[0] + 0.001
 
 
 def test_devices_are_spread_over_the_edges() -> None:
     """With two edges, the second device uses the second one and does not change the first one's latencies."""
-    profile = shipped_profile("digits-cnn")
-    alone = run_on_edge(EventSystem(scenario_of(1, num_edges=2), profile), 5, ON_EDGE)
-    assert latencies_s(run_on_edge(EventSystem(scenario_of(2, num_edges=2), profile), 5, ON_EDGE)) == pytest.approx(
-        latencies_s(alone), abs=1e-9
-    )
+    alone = first_latencies_s(scenario_of(1, num_edges=2), ON_EDGE)
+    assert first_latencies_s(scenario_of(2, num_edges=2), ON_EDGE) == pytest.approx(alone, abs=1e-9)
 
 
-def test_the_evaluated_policy_decides_for_all_devices() -> None:
-    """The evaluated policy decides for all devices, as on live nodes."""
-    profile = shipped_profile("digits-cnn")
-    system = EventSystem(scenario_of(3), profile)
-    episodes = [run_episode(system, Static("one for all", decision), seed=5) for decision in (ON_DEVICE, ON_EDGE)]
-    expected = run_on_edge(EventSystem(scenario_of(3), profile), 5, ON_EDGE)
-    assert latencies_s(sorted(episodes[1].outcomes, key=lambda outcome: outcome.request_id)) == latencies_s(expected)
+class Alternating:
+    """A policy with a memory: it sends every second of the requests that it sees to the edge."""
+
+    name = "alternating"
+
+    def reset(self, seed: int) -> None:
+        self._num_seen = 0
+
+    def decide(self, observation: Observation) -> Decision:
+        self._num_seen += 1
+        return ON_EDGE if self._num_seen % 2 else ON_DEVICE
 
 
-def test_greedy_decides_for_the_others_if_necessary() -> None:
-    """Where the policy cannot decide for the other devices, greedy does."""
-    profile, unknown = shipped_profile("digits-cnn"), Decision(model="digits-cnn", variant="int8", cuts=(0, 99), exit=2)
-    system = EventSystem(scenario_of(2), profile)
-    with pytest.raises(InvalidDecision):
-        system.cost_model.find(unknown)
-    assert len(run_on_edge(system, 5, unknown)) == 80
+def test_each_device_has_its_own_copy_of_a_policy() -> None:
+    system = EventSystem(scenario_of(3, num_requests=10), shipped_profile("digits-cnn"))
+    episode = run_on_all_devices(system, Alternating(), 5, num_requests=30)
+    assert [episode.choices[request_id].decision for request_id in range(30)] == [ON_EDGE, ON_DEVICE] * 15
 
 
-def test_agents_can_train_with_several_devices() -> None:
-    """Scenarios with several devices use the event-driven simulator for training."""
-    scenario, profile = scenario_of(2, num_requests=10), shipped_profile("digits-cnn")
-    assert any("num_devices" in reason for reason in event_driven_features(scenario))
-    sim = simulator_class(scenario)(scenario, profile, num_envs=2)
-    assert isinstance(sim, EventSim)
-    sim.reset([1, 2])
-    ended = [sim.step(np.zeros(2, dtype=np.int64)).ended for _ in range(10)]
-    assert sum(len(step.request) for step in ended) == 20
+@pytest.mark.parametrize("simulator", [VectorSim, EventSim])
+def test_steps_decide_the_requests_of_all_devices_as_they_arrive(simulator: type[VectorSim | EventSim]) -> None:
+    scenario = scenario_of(3, num_requests=10)
+    sim = simulator(scenario, shipped_profile("digits-cnn"), num_envs=1)
+    sim.reset([4])
+    observed, ended = [], []
+    for _ in range(sim.num_requests):
+        observed += sim.request_ids.tolist()
+        step = sim.step(np.zeros(1, dtype=np.int64))
+        ended += step.ended.request.tolist()
+    assert step.done.all()
+    assert observed == draw_all_requests(scenario.workload, 4, 1, 3).arrival_s.argsort().tolist()
+    assert sorted(ended) == list(range(30))

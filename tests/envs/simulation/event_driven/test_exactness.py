@@ -29,7 +29,7 @@ from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, unemulated, with_cores, with_difficulty, with_files
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
-from tests.envs.simulation.compiled.test_simulator import NUM_ENVS, SEEDS, changed, random_actions, worlds
+from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, random_actions, worlds
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
 from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, run_episode, with_free_results, without_overheads
 
@@ -129,6 +129,37 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
     scenario = make()
     profile = make_profile(scenario)
     check(*with_job(scenario, profile, job), valid_decisions(profile))
+
+
+AVOIDED = ("cloud_reachable", "cloud_backlog_s", "cloud_age_s", "cloud_num_own", "cloud_num_waiting")
+"""Fields that differ while a device avoids a cloud that has failed.  The compiled simulator has no circuit breakers."""
+FLEETS = {
+    "one edge": {"topology__num_devices": 5},
+    "three edges": {"topology__num_devices": 7, "topology__num_edges": 3},
+    "few in flight": {"topology__num_devices": 4, "topology__max_in_flight": 3},
+    "outages": {"topology__num_devices": 4, "topology__num_edges": 2, "topology__uplink": BREAKING, "topology__wan": BREAKING},
+}
+
+
+@pytest.mark.parametrize("name", FLEETS)
+def test_it_is_exact_with_several_devices(name: str) -> None:
+    scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
+    profile = without_overheads(make_profile(scenario))
+    decisions = valid_decisions(profile)
+    costs, observed = [], []
+    for simulator in (VectorSim, EventSim):
+        sim = simulator(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1)
+        raw = sim.reset(SEEDS)
+        costs.append(np.zeros((NUM_ENVS, sim.num_requests)))
+        observed.append([])
+        for actions in random_actions(len(decisions), sim.num_requests):
+            observed[-1].append(raw.matrix.T)
+            step = sim.step(actions)
+            raw = step.raw
+            costs[-1][step.ended.env, step.ended.request] = step.ended.cost
+    np.testing.assert_allclose(*costs, rtol=0, atol=1e-3)
+    unlike = {"few in flight": RAW_FIELDS[TREND_ROWS], "outages": AVOIDED}.get(name, ())
+    check_observed(*(np.concatenate(each[len(each) // 4 :]) for each in observed), unlike=unlike)
 
 
 def test_overheads_add_up() -> None:
