@@ -92,9 +92,10 @@ class RawState:
     `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
+    `contention` is float64 [3, N], as in Observation, or None if all are 0.
     """
 
-    __slots__ = ("difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity", "tensor_bytes")
+    __slots__ = ("contention", "difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -138,6 +139,7 @@ class RawState:
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
         tensor_bytes: FloatArray | None = None,
+        contention: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -147,6 +149,7 @@ class RawState:
         self.file_bytes = file_bytes
         self.max_similarity = max_similarity
         self.tensor_bytes = tensor_bytes
+        self.contention = contention
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -164,7 +167,8 @@ class RawState:
         file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
         tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
-        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes)
+        contention = np.array(observation.contention).reshape(-1, 1) if any(observation.contention) else None
+        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -186,6 +190,7 @@ class RawState:
         tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
+        contention = np.array([observation.contention for observation in observations]).T
         return cls(
             matrix,
             difficulty,
@@ -194,6 +199,7 @@ class RawState:
             file_bytes=file_bytes,
             max_similarity=limits if (limits < 1).any() else None,
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
+            contention=contention if contention.any() else None,
         )
 
     def part(self, columns: slice) -> RawState:
@@ -208,6 +214,7 @@ class RawState:
             self.file_bytes[columns] if self.file_bytes is not None else None,
             self.max_similarity[columns] if self.max_similarity is not None else None,
             self.tensor_bytes[columns] if self.tensor_bytes is not None else None,
+            self.contention[:, columns] if self.contention is not None else None,
         )
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -89,6 +90,22 @@ USUAL_QUEUE_FACTORS: QueueFactors = (1.0, 0.3, 6.0)
 """Factors without tuning.  Of eleven triples they cost least on average over 24 random worlds and 4 shipped scenarios."""
 
 
+class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Factors of the queue price for devices that share servers.  The defaults cost least in six simulated fleets."""
+
+    edge: NotNegative = 5.0
+    """Factor on the time by which a request delays the jobs of other devices on the edge."""
+    wan: NotNegative = 8.0
+    """The same for the link from the edge to the cloud."""
+    cloud: NotNegative = 5.0
+    """The same for the cloud."""
+    margin: NotNegative = 0.0
+    """Share of the deadline that an offloaded request should have to spare. It pays for the risk of a miss, more with less to spare."""
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+
+
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of one problem."""
 
@@ -112,6 +129,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Weights of the cost, which policies minimise."""
     queue_factors: QueueFactors | None = None
     """Factors of the queue price for device, uplink and edge. If absent, `drlctl train` and `evaluate` find them in the simulator."""
+    fleet_factors: FleetFactors | None = None
+    """Its factors for several devices. They are found together with `queue_factors`, unless the scenario sets one of the two."""
     techniques: Techniques = NO_TECHNIQUES
     """Options that decisions have in addition to partition point, exit and variant."""
     fit: FitJob = FitJob()
@@ -144,6 +163,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def num_requests(self) -> int:
         """Number of requests in an episode, of all devices."""
         return self.topology.num_devices * self.workload.num_requests
+
+    def episodes_like(self, num_episodes: int) -> int:
+        """The number of episodes that tell about as much as this number with one device: devices that share servers vary together."""
+        return math.ceil(num_episodes / math.sqrt(self.topology.num_devices))
 
     @property
     def models(self) -> tuple[str, ...]:

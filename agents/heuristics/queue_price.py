@@ -9,6 +9,8 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
 which `queue-price-tuned` uses.
 
+If devices share servers, it also adds the price of the time that the others lose (envs/cost/fleet_price.py).
+
 Source: the increase of a queue's value function by one more job, as in Hyytia, Penttinen, Aalto, "Size- and state-aware dispatching
 problem with queue-specific job sizes", European Journal of Operational Research 2012.
 """
@@ -24,7 +26,7 @@ from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
 
 
 class QueuePrice(Rule):
-    """Uses the cost model's `queue_factors`."""
+    """Uses the cost model's `queue_factors` and `fleet_factors`."""
 
     def __init__(self, catalogue: CostModel, name: str = "queue-price") -> None:
         super().__init__(name, catalogue)
@@ -36,4 +38,4 @@ class QueuePrice(Rule):
 
 def untuned(cost_model: CostModel) -> CostModel:
     """The cost model with the usual factors."""
-    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS)
+    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)

@@ -6,6 +6,8 @@ factors 0, which are greedy, and with high prices of the edge.  So the tuned rul
 up to the error of the simulation.  Few rounds can stop far from the best factors, so single factors are then changed in large steps, as
 long as that saves cost.
 
+With several devices, the search includes the factors for fleets, and its result is compared with the usual factors.
+
 Source: Rubinstein, "The cross-entropy method for combinatorial and continuous optimization", 1999.
 """
 
@@ -19,7 +21,7 @@ import numpy as np
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
-from drlctl.envs.scenario import QueueFactors, Scenario
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
 from drlctl.envs.simulation.choose import simulator_class
 from drlctl.envs.simulation.supported import event_driven_features
 from drlctl.runtime.messages import Decision
@@ -42,9 +44,9 @@ _STEPS = np.array([(1, 1, 1), (2, 1, 1), (1 / 2, 1, 1), (1, 3, 1), (1, 1 / 3, 1)
 class _Effort(msgspec.Struct, frozen=True):
     num_rounds: int
     num_factors: int
-    """Number of triples in each round."""
+    """Number of sets of factors in each round."""
     num_episodes: int
-    """Number of episodes for each triple."""
+    """Number of episodes for each set."""
     num_final: int
     """Number of episodes of the comparison at the end, and of each step after it."""
     max_steps: int
@@ -52,12 +54,18 @@ class _Effort(msgspec.Struct, frozen=True):
 
 _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 """For the compiled and the event-driven simulator."""
+_FLEET_ROUNDS = 5
+_FLEET_SPREAD = 0.8
+_FIRST_MARGIN = 0.1
 
 
 def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
-    """The scenario with tuned `queue_factors` for `decisions` (default: the catalogue); unchanged if it already has factors."""
-    if scenario.queue_factors is not None:
+    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors."""
+    if scenario.queue_factors is not None or scenario.fleet_factors is not None:
         return scenario
+    if scenario.topology.num_devices > 1:
+        queue_factors, fleet_factors = tuned_fleet_factors(scenario, profile, decisions)
+        return msgspec.structs.replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
     return msgspec.structs.replace(scenario, queue_factors=tuned_factors(scenario, profile, decisions))
 
 
@@ -65,33 +73,59 @@ def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Deci
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if event_driven_features(scenario) else _FAST
     decisions = decisions or catalogued(scenario, profile).decisions
-    rng = np.random.default_rng(0)
-    seed = FIRST_SEED
-    centre = np.log(_START)
-    spread = np.full(3, _SPREAD)
-    for _ in range(effort.num_rounds):
-        drawn = centre + spread * rng.standard_normal((effort.num_factors, 3))
-        costs = mean_costs(scenario, profile, decisions, np.exp(drawn), range(seed, seed + effort.num_episodes))
-        best = drawn[costs.argsort()[: effort.num_factors // 4]]
-        centre = best.mean(axis=0)
-        spread = best.std(axis=0)
-        seed = seed + effort.num_episodes
-    rivals = np.array([np.exp(centre), np.ones(3), np.zeros(3), *_AVOID_EDGE])
-    seeds = range(seed, seed + effort.num_final)
+    centre, seeds = _search(scenario, profile, decisions, _START, _SPREAD, effort)
+    rivals = np.array([centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()]
     for _ in range(effort.max_steps):
         costs = mean_costs(scenario, profile, decisions, found * _STEPS, seeds)
         if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
             break
         found = found * _STEPS[costs.argmin()]
-    device, uplink, edge = (float(f"{factor:.3g}") for factor in found)
+    device, uplink, edge = _rounded(found)
     return device, uplink, edge
+
+
+def tuned_fleet_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
+) -> tuple[QueueFactors, FleetFactors]:
+    """The same for a scenario with several devices."""
+    effort = _SLOW if event_driven_features(scenario) else msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
+    num_episodes, num_final = (scenario.episodes_like(num) for num in (effort.num_episodes, effort.num_final))
+    effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
+    decisions = decisions or catalogued(scenario, profile).decisions
+    usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
+    centre, seeds = _search(scenario, profile, decisions, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
+    rivals = np.array([usual, centre, (*centre[:-1], 0.0)])
+    device, uplink, edge, *of_fleet = _rounded(rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()])
+    return (device, uplink, edge), FleetFactors(*of_fleet)
+
+
+def _search(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], start: Sequence[float], first_spread: float, effort: _Effort
+) -> tuple[FloatArray, range]:
+    """The factors of the cross-entropy method, and the seeds of the comparison at the end."""
+    rng = np.random.default_rng(0)
+    seed = FIRST_SEED
+    centre = np.log(start)
+    spread = np.full(len(start), first_spread)
+    for _ in range(effort.num_rounds):
+        drawn = centre + spread * rng.standard_normal((effort.num_factors, len(start)))
+        costs = mean_costs(scenario, profile, decisions, np.exp(drawn), range(seed, seed + effort.num_episodes))
+        best = drawn[costs.argsort()[: effort.num_factors // 4]]
+        centre = best.mean(axis=0)
+        spread = best.std(axis=0)
+        seed = seed + effort.num_episodes
+    return np.exp(centre), range(seed, seed + effort.num_final)
+
+
+def _rounded(factors: FloatArray) -> list[float]:
+    return [float(f"{factor:.3g}") for factor in factors]
 
 
 def mean_costs(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: Sequence[int]
 ) -> FloatArray:
-    """Mean cost per request of the rule with each triple of `factors` [C, 3] on the episodes of `seeds`, [C]."""
+    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `cost_with_queues`."""
     sim = simulator_class(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
     predictor = Predictor(sim.cost_model, np.float32)
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)

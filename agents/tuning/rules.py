@@ -28,7 +28,7 @@ NUM_EPISODES = 64
 
 def best_fixed(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
     """The candidate that costs least if it is taken for every request."""
-    costs = fixed_costs(HeldOut(scenario, profile, catalogue.decisions, NUM_EPISODES, first_seed=FIRST_SEED))
+    costs = fixed_costs(HeldOut(scenario, profile, catalogue.decisions, scenario.episodes_like(NUM_EPISODES), first_seed=FIRST_SEED))
     return Static("best-fixed", catalogue.decisions[int(costs.mean(axis=1).argmin())])
 
 

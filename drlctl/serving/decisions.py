@@ -41,6 +41,7 @@ REFITTED = (
     "link_ranges",
     "shortest_gap_s",
     "queue_factors",
+    "fleet_factors",
 )
 """The fields of a cost model that a learner may change.  The first two differ only from those of older bundles."""
 REFITTED_WITH_SPEEDS = (

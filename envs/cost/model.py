@@ -27,7 +27,7 @@ from drlctl.envs.cost.exit_paths import FACTS, decoding_tier, exit_paths_of
 from drlctl.envs.cost.ranges import LinkRange, link_range, median_rate, shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
-from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, QueueFactors, Scenario, Techniques
+from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
 from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
@@ -133,6 +133,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] energy from a table, of all tiers that it has energies of; empty: the device's, from `compute_power` and `radio_power`."""
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
+    fleet_factors: FleetFactors | None = None
+    """Its factors for several devices; None: the usual ones."""
     link_ranges: tuple[LinkRange, ...] = ()
     """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0
@@ -393,6 +395,7 @@ def build_cost_model(
         files=_files(profile, split),
         similarity=_similarity(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
+        fleet_factors=scenario.fleet_factors,
         link_ranges=(link_range(scenario, profile.uplink, "uplink"), link_range(scenario, profile.wan, "wan")),
         shortest_gap_s=shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,

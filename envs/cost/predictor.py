@@ -40,6 +40,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
+from drlctl.envs.cost.fleet_price import FleetPrice
 from drlctl.envs.cost.input_difficulty import ExitPathErrors
 from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, tensor_terms, uses_of
 from drlctl.envs.cost.model import CostModel
@@ -127,6 +128,8 @@ class Timeline:
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
         self.of_tensors: FloatArray | None = None
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
+        self.contention: FloatArray | None = None
+        """That of the states."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -157,6 +160,8 @@ class Predictor:
         if is_linear(cost_model.objective):
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
         self._queue_prices = (cost_model.objective.latency_per_s * np.array(cost_model.queue_factors)).astype(dtype)
+        self._fleet = FleetPrice(cost_model, dtype)
+        self._has_margin = bool(self._fleet.factors[-1].any())
         self._without_uplink, self._without_wan = _without_links(cost_model)
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
@@ -174,6 +179,7 @@ class Predictor:
             return exit_paths
         mixed = self._mixed[raw.matrix.shape[1]]
         np.matmul(self._mixture, exit_paths.rows, out=mixed.rows[: len(ROWS)])
+        mixed.contention = raw.contention
         mixed.error = self._mixture @ exit_paths.error if exit_paths.error is not None else None
         return mixed
 
@@ -181,6 +187,7 @@ class Predictor:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
         timeline.inputs.fill(raw.matrix)
+        timeline.contention = raw.contention
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
@@ -214,13 +221,26 @@ class Predictor:
     def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
-        `factors` [3, N]: used in place of the cost model's `queue_factors`.
+        `factors` [3, N] or [7, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
         """
-        if factors is not None:
-            prices = self.cost_model.objective.latency_per_s * factors
-            return timeline.cost + (prices[:, None] * timeline.imposed_s).sum(axis=0)
-        later: FloatArray = self._queue_prices @ timeline.imposed_s.reshape(3, -1)
-        return timeline.cost + later.reshape(timeline.cost.shape)
+        if factors is None:
+            later = (self._queue_prices @ timeline.imposed_s.reshape(3, -1)).reshape(timeline.cost.shape)
+        else:
+            later = (self.cost_model.objective.latency_per_s * factors[:3, None] * timeline.imposed_s).sum(axis=0)
+        cost: FloatArray = timeline.cost + later
+        of_fleet = factors[3:] if factors is not None and len(factors) > 3 else None
+        if timeline.contention is not None:
+            cost += self.price_of_others(timeline, of_fleet)
+        if of_fleet is not None or self._has_margin:
+            of_fleet = self._fleet.factors if of_fleet is None else of_fleet
+            cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
+        return cost
+
+    def price_of_others(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
+        """[D, N]: the price of the time that other devices lose.  `factors` [4, N]: used in place of the cost model's `fleet_factors`."""
+        if timeline.contention is None:
+            return np.zeros_like(timeline.cost)
+        return self._fleet.of_others(timeline.contention, timeline.inputs["wan_pace"], self._fleet.factors if factors is None else factors)
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, NotNegative, Software, Status, Tier, Version, check_request_id
+from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, NotNegative, Software, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
@@ -29,6 +29,8 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     links: tuple[LinkView, ...] = ()
     others_load: NotNegative = 0.0
     """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
+    others_shares: tuple[Fraction, ...] = ()
+    """For each of `nodes`, the share of its recent requests that took another way there (runtime/protocol/reports/contention.py)."""
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):

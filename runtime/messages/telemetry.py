@@ -9,6 +9,7 @@ import msgspec
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tier, Version
 
 MAX_MEASURED_VARIANTS = 16
+NO_CONTENTION = (0.0, 0.0, 0.0)
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""
@@ -70,6 +71,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Version of a model -> the node's speed, once it is measured (runtime/node/workers/speed_meter.py)."""
     other_versions: tuple[Version, ...] = ()
     """Versions that it holds beside those, during a rollout."""
+    mean_jobs: NotNegative = 0.0
+    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/reports/contention.py)."""
 
     def lacks(self, model: str, version: str) -> bool:
         """Whether it has the model, but not in this version."""
@@ -103,6 +106,8 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """Time since the last measurement of the rate."""
     overdue_s: NotNegative = 0.0
     """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
+    mean_jobs: NotNegative = 0.0
+    """Of a wan: recent mean number of requests that waited for it or were being sent."""
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
@@ -187,6 +192,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The device's version of the model."""
     tensor_bytes: Count = 0
     """Size of the input if it is tensors, such as a camera's pixels, although the model takes picture files too; else 0."""
+    contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
+    """Jobs of other devices on edge, wan and cloud (runtime/protocol/reports/contention.py)."""
 
     def __post_init__(self) -> None:
         if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):

@@ -63,7 +63,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         _identity(config, equipment),
         equipment.models,
         _peers(config, equipment),
-        Downstream(equipment.bytes_of),
+        Downstream(equipment.bytes_of, topology.telemetry_period_s),
         cache=tier.cache,
         manifests=equipment.manifests,
         model_memory=equipment.model_memory,

@@ -32,6 +32,7 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
+from drlctl.runtime.protocol.reports.contention import mean_jobs
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
@@ -134,7 +135,8 @@ class NodeMachine:
             case messages.Ping():
                 self.down.is_node(event.peer, event.at_s, message.beside)
                 load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
-                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load))]
+                share = self.down.others_share(event.peer, event.at_s)
+                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load, share))]
             case messages.Leaving():
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
@@ -303,6 +305,7 @@ class NodeMachine:
             other_versions=self.models.other_versions,
             cores=self.identity.cores,
             speeds=self._own_speeds.speeds,
+            mean_jobs=mean_jobs(self.down.jobs, at_s),
         )
         return (own, *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
 
@@ -311,10 +314,12 @@ class NodeMachine:
         """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
         return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
 
-    def pong(self, sequence: int, at_s: float, others_load: float = 0.0) -> messages.Pong:
+    def pong(self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0) -> messages.Pong:
         """The answer to the ping with this number."""
-        links = self.peers.up.link_views(at_s) if self.peers.up is not None else ()
-        return messages.Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load)
+        up = self.peers.up
+        links = up.link_views(at_s) if up is not None else ()
+        shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
+        return messages.Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load, others_shares=shares)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status. `request_id`: that of the question."""

@@ -222,6 +222,8 @@ class Pipeline:
         if other is not None:
             self.counters["other_version"] += 1
             return [Lost(task, other_version_text(f"the {other.tier}", task.model, other.versions[task.model], version))]
+        if self.identity.tier == "edge":
+            above.connection.count_job(payload, at_s)
         if self.identity.tenancy.admission and (refusal := self._late_on_link(task, decision, payload, above.connection, at_s)):
             return self.refuse(task, refusal)
         return [above.send(task, decision, stage, payload, at_s)]

@@ -172,7 +172,7 @@ class ServerMachine:
             handed_over=work.handed_over,
         )
         at_s = event.at_s
-        node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s))
+        node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)
         if node.identity.tier == "edge":
             node.counters["from_neighbours"] += task.handed_over
         node.pipeline.accept(task)

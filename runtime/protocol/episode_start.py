@@ -40,6 +40,8 @@ class EpisodeStarts:
         connections = self._onward(client)
         is_measured = any(other.seed == start.seed for number, other in self._starts.items() if number != client.number)
         self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
+        if not start.is_guest:
+            self._down.forget_jobs()
         passed_on = msgspec.structs.replace(start, client=client.number)
         out: list[Instruction] = [_restart_links(client, start.seed, connections)]
         for connection in connections:

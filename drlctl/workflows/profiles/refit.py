@@ -49,7 +49,9 @@ def refit(before: Pair, requests: Sequence[Recorded]) -> Pair:
         links[name] = _link(link_in_force(getattr(scenario.topology, name), getattr(profile, name)), views)
     profile = replace(profile.slowed(factors), overheads=replace(profile.overheads, base_s=base_s))
     scenario = replace(scenario, topology=replace(scenario.topology, **links), workload=_load(scenario.workload, requests))
-    return Pair(replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None), profile)
+    return Pair(
+        replace(scenario, background=_background(Pair(scenario, profile), requests), queue_factors=None, fleet_factors=None), profile
+    )
 
 
 def _factors(before: Pair, requests: Sequence[Recorded]) -> dict[str, float]:

@@ -16,14 +16,14 @@ from drlctl.runtime.energy import radio
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.protocol import admission
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
-from drlctl.runtime.protocol.reports import trends
+from drlctl.runtime.protocol.reports import contention, trends
 from drlctl.runtime.transport import rate_filter, tcp_model
 
 log = logging.getLogger(__name__)
 
 MODULES = (
     *(loop, device, servers, observation, local_steps, hops, workers, events, state),
-    *(admission, heartbeat, hedging, link_estimate, radio, rate_filter, tcp_model, trends),
+    *(admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, tcp_model, trends),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}

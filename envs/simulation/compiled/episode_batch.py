@@ -114,8 +114,10 @@ class EpisodeBatch:
         examples = self._examples_in_order[self.index]
         raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
         of_job = np.empty((2, self.num_envs))
+        contention = np.empty((3, self.num_envs))
         devices = self.request_ids // setup.scenario.workload.num_requests
-        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, of_job)
+        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, contention, of_job)
+        raw.contention = contention if setup.scenario.topology.num_devices > 1 else None
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
         raw.difficulty = setup.difficulty[:, examples] if setup.difficulty is not None else None

@@ -35,7 +35,8 @@ from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.node.config import edge_of, node_name
 from drlctl.runtime.node.emulation import LINK_ABOVE, line_of, trace_name
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
-from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.protocol.reports.contention import MEMORY_PERIODS, RecentJobs
+from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
@@ -102,7 +103,8 @@ class Pool:
         zero_s = time_zero_s(topology)
         ups = [self._direction(link, seed, trace_name(kind, tier, node_name(tier, index)), "up", zero_s) for index in range(num)]
         down = self._direction(link, seed, kind, "down", zero_s)
-        hops = np.repeat(records([Hop(ups[0], down, overhead_s / 2, Heartbeat(topology.telemetry_period_s, topology.silence_s))]), num)
+        heartbeat = Heartbeat(topology.telemetry_period_s, topology.silence_s)
+        hops = np.repeat(records([Hop(ups[0], down, overhead_s / 2, heartbeat, _no_jobs(topology), _no_jobs(topology))]), num)
         hops["up"] = records(ups)
         return hops
 
@@ -117,13 +119,17 @@ class Pool:
         return Direction(line_of(link), trace, self._num_rates - len(rates), len(rates))
 
 
+def _no_jobs(topology: Topology) -> RecentJobs:
+    return RecentJobs(MEMORY_PERIODS * topology.telemetry_period_s)
+
+
 def _nodes(setup: Setup) -> list[NodeWorkers]:
     topology = setup.scenario.topology
     num_devices = topology.num_devices
 
     def node(tier: int, above: int) -> NodeWorkers:
         cores = setup.cores[tier]
-        return NodeWorkers(tier, above, cores.number, cores.speedup, topology.tier(TIERS[tier]).max_waiting)
+        return NodeWorkers(tier, above, cores.number, cores.speedup, topology.tier(TIERS[tier]).max_waiting, _no_jobs(topology))
 
     devices = [node(DEVICE, num_devices + edge_of(index, topology)) for index in range(num_devices)]
     return [*devices, *[node(EDGE, num_devices + topology.num_edges)] * topology.num_edges, node(CLOUD, NO_NODE)]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from drlctl.envs.simulation.compiled.events import schedule
 from drlctl.envs.simulation.compiled.state import (
+    EDGE,
     NO_REQUEST,
     PING,
     PROBE,
@@ -24,6 +25,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
+from drlctl.runtime.protocol.reports import contention
 from drlctl.runtime.transport import tcp_model
 
 
@@ -98,7 +100,10 @@ def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
     transfers = transfers_of(world, index)
     expires_at_s = request.expires_at_s[tier]
     slack_s = expires_at_s - now_s - remainder_s(world, tier, request)
-    if link_estimate.until_sent_s(estimate, transfers, now_s) > longest_wait_s(slack_s):
+    wait_s = link_estimate.until_sent_s(estimate, transfers, now_s)
+    if tier == EDGE:
+        contention.add_job(world.hops[index].jobs, wait_s + bytes_of(request, tier) / estimate.rate_bytes_per_s, now_s)
+    if wait_s > longest_wait_s(slack_s):
         return False
     budget_s = link_estimate.budget_s(estimate, transfers, bytes_of(request, tier), expires_at_s, now_s)
     send_up(world, index, WORK, request.place, bytes_of(request, tier)).time_s = budget_s
@@ -216,6 +221,11 @@ def copy_queue(source: QueueReport, target: QueueReport) -> None:
 
 def _copy_above(source: AboveReport, target: AboveReport) -> None:
     copy_queue(source.cloud, target.cloud)
+    target.mean_jobs = source.mean_jobs
+    target.others_share = source.others_share
+    target.cloud_jobs = source.cloud_jobs
+    target.cloud_share = source.cloud_share
+    target.wan_jobs = source.wan_jobs
     target.reaches_cloud = source.reaches_cloud
     target.others_load = source.others_load
     target.cloud_age_s = source.cloud_age_s

@@ -34,10 +34,13 @@ def run_all(worlds: Worlds, arrival_s: Any) -> int:
     return reasons
 
 
-def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, of_job: Any) -> None:
-    """Let the next requests arrive at `devices` [N]. Observations go into `raw` [fields, N], the job's steps and bytes into `of_job`."""
+def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, contention: Any, of_job: Any) -> None:
+    """Let the next requests arrive at `devices` [N].
+
+    Their observations go into `raw` [fields, N] and `contention` [3, N], the job's steps and bytes into `of_job` [2, N].
+    """
     for index in range(len(worlds.envs)):
-        _observe(world_of(worlds, index), devices[index], more_bytes[index], raw[:, index], of_job[:, index])
+        _observe(world_of(worlds, index), devices[index], more_bytes[index], raw[:, index], contention[:, index], of_job[:, index])
 
 
 def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
@@ -91,12 +94,13 @@ def _start(world: World, has_job: bool) -> None:
         _plan(world, node)
 
 
-def _observe(world: World, node: int, more_bytes: float, raw: Any, of_job: Any) -> None:
+def _observe(world: World, node: int, more_bytes: float, raw: Any, contention: Any, of_job: Any) -> None:
     env = world.env
     gap_s = env.now_s - world.devices[node].arrived_at_s if world.devices[node].num_arrived else env.constants.deadline_s
     request = device.on_arrival(world, node, more_bytes)
     env.undecided = request.place
     observation.observe(world, request, gap_s, raw)
+    observation.observe_contention(world.hops[node], raw, contention)
     _plan(world, node)
     of_job[0] = workers.steps_left_s(env)
     of_job[1] = observation.update_bytes(world)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import MutableSequence
+from collections.abc import MutableSequence, Sequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
 from drlctl.envs.simulation.compiled import device, hops, workers
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, DeviceTrends, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, DeviceTrends, Hop, SimulatedRequest, World
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.node.device.observer import SAFETY
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
+from drlctl.runtime.protocol.reports.contention import contention_of
 from drlctl.runtime.protocol.reports.trends import next_averages
 
 (
@@ -40,6 +41,15 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     is_avoided = uplink.heartbeat.is_unconfirmed and 0 <= spare_s < SAFETY * heartbeat.patience_s(uplink.heartbeat, uplink.estimate)
     _observe_servers(world, node, uplink.heartbeat.is_reachable and not is_avoided, raw)
     _observe_trends(state.trends, gap_s, raw)
+
+
+def observe_contention(uplink: Hop, raw: Sequence[float], contention: MutableSequence[float]) -> None:
+    """Write the contention that belongs to an observation."""
+    report = uplink.above
+    waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
+    jobs = contention_of(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
+    for row in range(len(jobs)):
+        contention[row] = jobs[row]
 
 
 def _observe_requests(world: World, place: int, raw: MutableSequence[float]) -> None:

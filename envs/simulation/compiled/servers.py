@@ -27,6 +27,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT_S
+from drlctl.runtime.protocol.reports import contention
 
 
 def on_work(world: World, event: ScheduledEvent) -> None:
@@ -39,6 +40,9 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     work_s = request.demand.work_s[tier]
     server.offered_s += work_s / server.cores
     world.hops[event.hop].counted_s += work_s / server.cores
+    stay_s = workers.backlog_s(server, event.at_s) + work_s / server.cores if work_s else 0.0
+    contention.add_job(server.jobs, stay_s, event.at_s)
+    contention.add_job(world.hops[event.hop].jobs_above, stay_s, event.at_s)
     has_job = request.demand.has_job[tier]
     due_at_s = request.expires_at_s[tier] - hops.remainder_s(world, tier, request)
     is_refused = has_job and not workers.offer_job(world, node, request.place, work_s, due_at_s)
@@ -105,9 +109,11 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     pong.time_s = event.time_s
     pong.was_alone = event.was_alone
     workers.report_queue(server, now_s, pong.queue)
+    hop = world.hops[event.hop]
+    pong.above.mean_jobs = contention.mean_jobs(server.jobs, now_s)
+    pong.above.others_share = contention.others_share(server.jobs, hop.jobs_above, now_s)
     if server.tier != EDGE:
         return
-    hop = world.hops[event.hop]
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
         hop.counted_s = server.offered_s
@@ -119,6 +125,9 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
 def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:
     hops.copy_queue(wan.queue, report.cloud)
     report.reaches_cloud = wan.heartbeat.is_reachable
+    report.cloud_jobs = wan.above.mean_jobs if wan.heartbeat.is_reachable else 0.0
+    report.cloud_share = wan.above.others_share
+    report.wan_jobs = contention.mean_jobs(wan.jobs, now_s)
     report.cloud_age_s = hops.report_age_s(wan, wan.queue_at_s, now_s)
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s
     report.wan_delay_s = wan.estimate.delay_s

@@ -17,6 +17,7 @@ import numpy as np
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
+from drlctl.runtime.protocol.reports.contention import RecentJobs
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)
@@ -126,6 +127,7 @@ class NodeWorkers:
     cores: int
     speedup: float
     max_waiting: int
+    jobs: RecentJobs
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
@@ -157,8 +159,13 @@ class QueueReport:
 
 @dataclass(slots=True)
 class AboveReport:
-    """What a Pong of the edge tells beside the edge's own queue."""
+    """What a Pong tells beside the node's own queue. That of the cloud has only the first two."""
 
+    mean_jobs: float = 0.0
+    others_share: float = 0.0
+    cloud_jobs: float = 0.0
+    cloud_share: float = 0.0
+    wan_jobs: float = 0.0
     reaches_cloud: bool = False
     cloud: QueueReport = field(default_factory=QueueReport)
     cloud_age_s: float = 0.0
@@ -211,6 +218,10 @@ class Hop:
     down: Direction
     overhead_s: float
     heartbeat: Heartbeat
+    jobs: RecentJobs
+    """Those that have wanted to use a wan."""
+    jobs_above: RecentJobs
+    """Those of the upper node that came over this hop."""
     estimate: LinkEstimate = field(default_factory=LinkEstimate)
     num_sent: int = 0
     num_transfers: int = 0

@@ -10,12 +10,15 @@ import msgspec
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, JobView, LinkView, NodeTelemetry, NodeView, Observation, Tier, Trends, client_of
+from drlctl.runtime.messages.telemetry import NO_CONTENTION
 from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
+from drlctl.runtime.protocol.reports.contention import contention_of
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S, next_trends
 from drlctl.runtime.protocol.task import Task
 
@@ -86,6 +89,7 @@ class Observer:
             difficulty=request.difficulty,
             job=job,
             version=task.hosted.version,
+            contention=_contention(up, nodes, wan) if up is not None and any(up.others_shares) else NO_CONTENTION,
         )
 
     def _node_views(self, task: Task, at_s: float) -> tuple[NodeView, NodeView, NodeView]:
@@ -158,6 +162,13 @@ class Observer:
                 wait_s = max(wait_s, earlier_s - before_s - lag_s)
         request.above_s = tuple(computing_s)
         return refusal_if_late(wait_s, needed_s, left_s - lag_s)
+
+
+def _contention(up: Connection, nodes: tuple[NodeView, NodeView, NodeView], wan: LinkView) -> tuple[float, float, float]:
+    edge_share, cloud_share = (*up.others_shares, 0.0)[:2]
+    edge_jobs, cloud_jobs = (*(node.mean_jobs for node in up.last_telemetry), 0.0, 0.0)[:2]
+    edge_waiting, cloud_waiting = (max(0, node.num_waiting) for node in nodes[1:])
+    return contention_of(edge_share, cloud_share, edge_jobs, wan.mean_jobs, cloud_jobs, edge_waiting, cloud_waiting)
 
 
 def _node_view(node: NodeTelemetry, num_own: int) -> NodeView:

@@ -12,6 +12,7 @@ from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
+from drlctl.runtime.protocol.reports import contention
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
 
@@ -38,6 +39,9 @@ class Connection:
         self.heartbeat = Heartbeat(period_s, timeout_s)
         self.others_load = 0.0
         """As in the last Pong."""
+        self.others_shares: tuple[float, ...] = ()
+        """The same."""
+        self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         self._bytes_of = bytes_of
         self._notes: list[Note] = []
         self._sequence = 0
@@ -72,6 +76,7 @@ class Connection:
         self.forget_transfers(client)
         if not is_guest:
             link_estimate.forget_rate(self.estimate)
+            self._jobs = contention.RecentJobs(self._jobs.memory_s)
             self._pinged.clear()
             self._on_the_way = {transfer_id: each for transfer_id, each in self._on_the_way.items() if transfer_id >= 0}
 
@@ -109,6 +114,11 @@ class Connection:
     def wait_s(self, at_s: float) -> float:
         """Least seconds until earlier payloads have left."""
         return link_estimate.until_sent_s(self.estimate, self._on_the_way.values(), at_s)
+
+    def count_job(self, payload: Payload, at_s: float) -> None:
+        """A request wants to use a link that several devices share."""
+        sending_s = (num_bytes(payload.frames) + HEADER_BYTES) / self.estimate.rate_bytes_per_s
+        contention.add_job(self._jobs, self.wait_s(at_s) + sending_s, at_s)
 
     def budget_s(self, payload: Payload, expires_at_s: float, at_s: float) -> float:
         """Time that the node has for a payload that is sent now, from its arrival until the answer must leave."""
@@ -236,6 +246,7 @@ class Connection:
         self._links = pong.links
         self._pong_at_s = at_s
         self.others_load = pong.others_load
+        self.others_shares = pong.others_shares
         self._acknowledged = None
 
     def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
@@ -337,6 +348,7 @@ class Connection:
             outstanding_bytes=outstanding_bytes,
             age_s=link_estimate.age_s(self.estimate, at_s),
             overdue_s=link_estimate.overdue_s(self.estimate, self._on_the_way.values(), at_s),
+            mean_jobs=contention.mean_jobs(self._jobs, at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimate.delay_s
         return (own, *(msgspec.structs.replace(link, age_s=link.age_s + extra_s, overdue_s=0.0) for link in self._links))

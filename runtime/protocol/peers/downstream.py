@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.reports import contention
+from drlctl.runtime.protocol.reports.contention import MEMORY_PERIODS, RecentJobs
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 
@@ -24,6 +26,7 @@ class _Node:
     counted_at_s: float
     counted_s: float
     """The part of all offered work that is its own, or came before `counted_at_s`."""
+    jobs: RecentJobs
     others_load: float = 0.0
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
@@ -32,11 +35,14 @@ class _Node:
 class Downstream:
     """Sends answers to the nodes below, to neighbours and to clients. Its methods return Send instructions."""
 
-    def __init__(self, bytes_of: BytesOf = sealed_bytes) -> None:
+    def __init__(self, bytes_of: BytesOf = sealed_bytes, period_s: float = 0.1) -> None:
+        """`period_s`: the time between two heartbeats."""
         self._bytes_of = bytes_of
         self._nodes: dict[bytes, _Node] = {}
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
+        self.jobs = RecentJobs(MEMORY_PERIODS * period_s)
+        """Those of all nodes."""
 
     def is_node(self, peer: bytes, at_s: float, beside: bool = False) -> None:
         """Register a peer that sent a ping as a node. `beside`: a neighbour of the same tier."""
@@ -46,13 +52,29 @@ class Downstream:
             return
         # nodes that reconnect have new ids, so old ones would accumulate
         self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
-        self._nodes[peer] = _Node(beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s)
+        self._nodes[peer] = _Node(
+            beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s, jobs=RecentJobs(self.jobs.memory_s)
+        )
 
-    def count_work(self, peer: bytes, work_s: float) -> None:
-        """A node or a client has offered work of this expected duration."""
+    def count_work(self, peer: bytes, work_s: float, backlog_s: float, at_s: float) -> None:
+        """A node or a client has offered work of this expected duration, which finds this backlog."""
         self._offered_s += work_s
-        if peer in self._nodes:
-            self._nodes[peer].counted_s += work_s
+        if (node := self._nodes.get(peer)) is not None:
+            node.counted_s += work_s
+            stay_s = backlog_s + work_s if work_s else 0.0
+            contention.add_job(self.jobs, stay_s, at_s)
+            contention.add_job(node.jobs, stay_s, at_s)
+
+    def others_share(self, peer: bytes, at_s: float) -> float:
+        """The value for the Pong to a registered node."""
+        return contention.others_share(self.jobs, self._nodes[peer].jobs, at_s)
+
+    def forget_jobs(self) -> None:
+        """Earlier jobs count no more."""
+        if self.jobs.number:
+            self.jobs = RecentJobs(self.jobs.memory_s)
+            for node in self._nodes.values():
+                node.jobs = RecentJobs(self.jobs.memory_s)
 
     def others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
         """The value for the Pong to a registered node. A probe follows a heartbeat at once, so it gets the same value."""

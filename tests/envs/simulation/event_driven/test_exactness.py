@@ -146,7 +146,7 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
     scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
     profile = without_overheads(make_profile(scenario))
     decisions = valid_decisions(profile)
-    costs, observed = [], []
+    costs, observed, contention = [], [], {VectorSim: [], EventSim: []}
     for simulator in (VectorSim, EventSim):
         sim = simulator(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1)
         raw = sim.reset(SEEDS)
@@ -154,10 +154,13 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
         observed.append([])
         for actions in random_actions(len(decisions), sim.num_requests):
             observed[-1].append(raw.matrix.T)
+            contention[simulator].append(np.zeros((3, NUM_ENVS)) if raw.contention is None else raw.contention)
             step = sim.step(actions)
             raw = step.raw
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
     np.testing.assert_allclose(*costs, rtol=0, atol=1e-3)
+    assert np.min(np.mean(contention[VectorSim], axis=(0, 2))) > 1e-3
+    assert np.isclose(contention[VectorSim], contention[EventSim], rtol=0.02, atol=1e-4).mean() > 0.95
     unlike = {"few in flight": RAW_FIELDS[TREND_ROWS], "outages": AVOIDED}.get(name, ())
     check_observed(*(np.concatenate(each[len(each) // 4 :]) for each in observed), unlike=unlike)
 

@@ -1,0 +1,49 @@
+"""The part of the queue price for devices that share servers.  Without it, all of them use the server that looked best in its last report.
+
+For the edge, the wan and the cloud, a decision pays
+
+    price of a second * time that it occupies this resource * jobs of other devices there * factor
+
+because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/reports/contention.py).
+So a price rises until enough devices go elsewhere, and nobody needs to know how many devices there are.
+
+Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
+"""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from drlctl.envs.cost.latency import MAX_COUNT
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.scenario import FleetFactors
+
+_NO_MARGIN_S = 1e-9
+
+
+class FleetPrice:
+    """Prices of a cost model's D decisions.  `factors` [4, N] or [4, 1] are the fields of FleetFactors."""
+
+    def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
+        objective = cost_model.objective
+        edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
+        self._prices = (objective.latency_per_s * np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s])).astype(dtype)
+        self._of_miss = ((objective.miss + objective.error) * (cost_model.mean("uplink_bytes")[:, None] > 0)).astype(dtype)
+        self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
+        """Those of the cost model."""
+
+    def of_others(self, contention: FloatArray, wan_s_per_byte: FloatArray, factors: FloatArray) -> FloatArray:
+        """[D, N] the price of the time that other devices lose.  `contention`: [3, N], as in RawState."""
+        jobs = np.minimum(contention, MAX_COUNT).astype(self._prices.dtype) * factors[:3]
+        jobs[1] *= wan_s_per_byte
+        prices: FloatArray = self._prices @ jobs
+        return prices
+
+    def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, factors: FloatArray) -> FloatArray:
+        """[D, N] the price of a miss that is not predicted.  Its probability is a half at the deadline, and falls exponentially before."""
+        spare = np.maximum(deadline_s - latency_s, 0.0) / (factors[3] * deadline_s + _NO_MARGIN_S)
+        prices: FloatArray = self._of_miss * (1 - miss) * np.exp(-spare) / 2
+        return prices

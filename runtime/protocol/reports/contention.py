@@ -1,0 +1,64 @@
+"""Contention: how many jobs of other devices wait at a shared server or link. The queue price charges a request for delaying them.
+
+    a server or a link    adds up how long the jobs of the nodes below will stay. By Little's law, that is their mean number there
+    its Pong              has this number, and the share of the jobs that came from other nodes than the receiver
+    a device              multiplies the two
+
+Requests that clients send directly to a server do not count, so a device that is alone sees no contention.
+The compiled simulator compiles this module. Source: Little, A proof for the queuing formula L = lambda W, Operations Research 1961.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+MEMORY_PERIODS = 8.0
+"""Time constant of the means, in periods of heartbeats. In simulated fleets, 4 and 16 cost at most 1 % more, and 1 up to 9 % more."""
+PRESENT_WEIGHT = 0.2
+"""Weight of the jobs that wait now, beside the mean. Without them, simulated fleets cost up to 4 % more."""
+
+
+@dataclass(slots=True)
+class RecentJobs:
+    """Sums over jobs, in which each fades with the time constant `memory_s`."""
+
+    memory_s: float
+    number: float = 0.0
+    stay_s: float = 0.0
+    at_s: float = -math.inf
+
+
+def add_job(jobs: RecentJobs, stay_s: float, at_s: float) -> None:
+    """A job has arrived. If it is accepted, it waits and runs for `stay_s`."""
+    left = _left(jobs, at_s)
+    jobs.number = jobs.number * left + 1
+    jobs.stay_s = jobs.stay_s * left + stay_s
+    jobs.at_s = at_s
+
+
+def mean_jobs(jobs: RecentJobs, at_s: float) -> float:
+    """The recent mean number of jobs that were there."""
+    return jobs.stay_s * _left(jobs, at_s) / jobs.memory_s
+
+
+def others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> float:
+    """The share of the recent jobs that came from others. The next own job counts too, so the share is 0 after a long silence."""
+    number = of_all.number * _left(of_all, at_s)
+    return max(0.0, number - own.number * _left(own, at_s)) / (number + 1)
+
+
+def contention_of(
+    edge_share: float, cloud_share: float, edge_jobs: float, wan_jobs: float, cloud_jobs: float, edge_waiting: int, cloud_waiting: int
+) -> tuple[float, float, float]:
+    """The jobs of other devices on edge, wan and cloud. `cloud_share`: of other edges. `*_jobs`: results of `mean_jobs`."""
+    cloud_share = 1 - (1 - edge_share) * (1 - cloud_share)
+    return (
+        edge_share * (edge_jobs + PRESENT_WEIGHT * (edge_waiting - edge_jobs)),
+        edge_share * wan_jobs,
+        cloud_share * (cloud_jobs + PRESENT_WEIGHT * (cloud_waiting - cloud_jobs)),
+    )
+
+
+def _left(jobs: RecentJobs, at_s: float) -> float:
+    return math.exp(min(0.0, jobs.at_s - at_s) / jobs.memory_s)
