@@ -73,11 +73,11 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kin
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int) -> ExploringDQN:
+def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int, kind: type[ExploringDQN] = ExploringDQN) -> ExploringDQN:
     """An untrained DQN agent, whose deterministic actions have the least prior cost."""
     kappa = config.reward_scale / 2  # half the root of a prior cost of 0.25 is that cost
     scoring = ScoringConfig(network=config.network, kappa=kappa, prior_index=prior_index)
-    agent = ExploringDQN(
+    agent = kind(
         CandidateScoringDQNPolicy,
         env,
         learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),

@@ -16,9 +16,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import MAX_COUNT
+from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
 
 _NO_MARGIN_S = 1e-9
@@ -35,11 +35,11 @@ class FleetPrice:
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """Those of the cost model."""
 
-    def of_others(self, contention: FloatArray, wan_s_per_byte: FloatArray, factors: FloatArray) -> FloatArray:
-        """[D, N] the price of the time that other devices lose.  `contention`: [3, N], as in RawState."""
-        jobs = np.minimum(contention, MAX_COUNT).astype(self._prices.dtype) * factors[:3]
-        jobs[1] *= wan_s_per_byte
-        prices: FloatArray = self._prices @ jobs
+    def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
+        """[D, N] the price of the time that other devices lose."""
+        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention, MAX_COUNT) * factors[:3]
+        jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
+        prices: FloatArray = self._prices @ jobs.astype(self._prices.dtype)
         return prices
 
     def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, factors: FloatArray) -> FloatArray:

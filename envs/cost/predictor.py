@@ -128,8 +128,8 @@ class Timeline:
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
         self.of_tensors: FloatArray | None = None
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
-        self.contention: FloatArray | None = None
-        """That of the states."""
+        self.contended: RawState | None = None
+        """The states, if they have any contention."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -179,7 +179,7 @@ class Predictor:
             return exit_paths
         mixed = self._mixed[raw.matrix.shape[1]]
         np.matmul(self._mixture, exit_paths.rows, out=mixed.rows[: len(ROWS)])
-        mixed.contention = raw.contention
+        mixed.contended = exit_paths.contended
         mixed.error = self._mixture @ exit_paths.error if exit_paths.error is not None else None
         return mixed
 
@@ -187,7 +187,7 @@ class Predictor:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
         timeline.inputs.fill(raw.matrix)
-        timeline.contention = raw.contention
+        timeline.contended = raw if raw.contention is not None else None
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
@@ -228,19 +228,12 @@ class Predictor:
         else:
             later = (self.cost_model.objective.latency_per_s * factors[:3, None] * timeline.imposed_s).sum(axis=0)
         cost: FloatArray = timeline.cost + later
-        of_fleet = factors[3:] if factors is not None and len(factors) > 3 else None
-        if timeline.contention is not None:
-            cost += self.price_of_others(timeline, of_fleet)
-        if of_fleet is not None or self._has_margin:
-            of_fleet = self._fleet.factors if of_fleet is None else of_fleet
+        of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
+        if timeline.contended is not None:
+            cost += self._fleet.of_others(timeline.contended, of_fleet)
+        if self._has_margin or of_fleet is not self._fleet.factors:
             cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
         return cost
-
-    def price_of_others(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
-        """[D, N]: the price of the time that other devices lose.  `factors` [4, N]: used in place of the cost model's `fleet_factors`."""
-        if timeline.contention is None:
-            return np.zeros_like(timeline.cost)
-        return self._fleet.of_others(timeline.contention, timeline.inputs["wan_pace"], self._fleet.factors if factors is None else factors)
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""

@@ -1,0 +1,113 @@
+"""PPO and DQN for a fleet: one policy learns from the steps of all devices (agents/wrappers/device_steps.py)."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+from stable_baselines3 import PPO
+from stable_baselines3.common.base_class import BaseAlgorithm
+from stable_baselines3.common.buffers import ReplayBuffer
+from stable_baselines3.common.type_aliases import TrainFreq, TrainFrequencyUnit
+
+from drlctl.agents.training.algorithms import ExploringDQN, make_dqn, make_ppo
+from drlctl.agents.training.configs import DQNConfig, PPOConfig
+from drlctl.agents.wrappers.device_steps import SortedSteps
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.features.encoder import PRIOR_INDEX
+
+STEPS_PER_DEVICE = 24
+"""Steps of each device that DQN collects before it learns from them.  The last one has no successor yet, and is left out."""
+ENOUGH_ENVS, MOST_DEVICES = 16, 1024
+"""With fewer environments, Python takes most of the time.  With more devices in all of them, the policy would be updated too rarely."""
+
+
+def envs_for(num_devices: int, num_single: int) -> int:
+    """The number of environments that take the place of `num_single` with one device each."""
+    return max(math.ceil(num_single / num_devices), min(num_single, ENOUGH_ENVS, math.ceil(MOST_DEVICES / num_devices)))
+
+
+def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, num_devices: int, num_single: int) -> FleetPPO | FleetDQN:
+    """An untrained agent, which has as many updates for each step as one that learns from `num_single` environments with one device."""
+    agent: FleetPPO | FleetDQN
+    if isinstance(config, PPOConfig):
+        batch_size = config.batch_size or max(2, config.n_steps * num_single // 8)
+        longer = replace(config, n_steps=config.n_steps * num_devices, batch_size=batch_size)
+        agent = cast(FleetPPO, make_ppo(env, longer, PRIOR_INDEX, seed, FleetPPO))
+    else:
+        num_steps = STEPS_PER_DEVICE * num_devices
+        gradient_steps = math.ceil(config.gradient_steps * num_steps * env.num_envs / num_single)
+        agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), PRIOR_INDEX, seed, FleetDQN))
+        agent.train_freq = TrainFreq(num_steps, TrainFrequencyUnit.STEP)
+    agent.reward_scale = config.reward_scale
+    return agent
+
+
+def advantages_of(steps: SortedSteps, rewards: NDArray[Any], values: NDArray[Any], gamma: float, gae_lambda: float) -> NDArray[Any]:
+    """Generalised advantage estimates [T, N] along the steps of each device; 0 for steps that are not complete.
+
+    Source: Schulman et al., arXiv 1506.02438, equation 16.
+    """
+    advantages = np.zeros_like(values)
+    envs = np.arange(values.shape[1])
+    is_complete = steps.is_complete
+    for step in reversed(range(len(values))):
+        following = steps.following[step]
+        later = values[following, envs] + gae_lambda * advantages[following, envs]
+        advantages[step] = np.where(is_complete[step], rewards[step] + gamma * later - values[step], 0.0)
+    return advantages
+
+
+def _take_steps(agent: BaseAlgorithm, reward_scale: float) -> tuple[SortedSteps, NDArray[Any]]:
+    """The steps and their rewards, which are near 0 on average."""
+    assert agent.env is not None
+    steps: SortedSteps = agent.env.env_method("take_steps", indices=0)[0]
+    usual_cost = steps.costs[steps.is_complete].mean() if steps.is_complete.any() else 0.0
+    return steps, reward_scale * (usual_cost - steps.costs)
+
+
+class FleetPPO(PPO):
+    """PPO on a DeviceSteps."""
+
+    reward_scale: float = 1.0
+
+    def train(self) -> None:
+        """Replace the advantages of the rollout, and update the policy."""
+        buffer = self.rollout_buffer
+        buffer.advantages = advantages_of(*_take_steps(self, self.reward_scale), buffer.values, self.gamma, self.gae_lambda)
+        buffer.returns = buffer.advantages + buffer.values
+        super().train()
+
+
+class FleetDQN(ExploringDQN):
+    """DQN on a DeviceSteps."""
+
+    reward_scale: float = 1.0
+
+    def collect_rollouts(self, *args: Any, **kwargs: Any) -> Any:
+        """Collect steps, and store the complete ones."""
+        self._collected: list[tuple[Any, NDArray[Any]]] = []
+        result = super().collect_rollouts(*args, **kwargs)
+        if result.continue_training:
+            self._store_complete(cast(ReplayBuffer, self.replay_buffer))
+        return result
+
+    def _store_transition(self, replay_buffer: ReplayBuffer, buffer_action: NDArray[Any], new_obs: Any, *args: Any, **kwargs: Any) -> None:
+        self._collected.append((self._last_obs, buffer_action))
+        self._last_obs = new_obs
+
+    def _store_complete(self, buffer: ReplayBuffer) -> None:
+        """The buffer takes as many steps at once as there are environments."""
+        steps, rewards = _take_steps(self, self.reward_scale)
+        observations: Any = {name: np.stack([seen[name] for seen, _ in self._collected]) for name in self._collected[0][0]}
+        actions = np.stack([action for _, action in self._collected])
+        self._collected = []
+        complete = np.argwhere(steps.is_complete)
+        for start in range(0, len(complete) - self.n_envs + 1, self.n_envs):
+            step, env = complete[start : start + self.n_envs].T
+            now: Any = {name: array[step, env] for name, array in observations.items()}
+            later: Any = {name: array[steps.following[step, env], env] for name, array in observations.items()}
+            buffer.add(now, later, actions[step, env], rewards[step, env], np.zeros(self.n_envs), [{}] * self.n_envs)

@@ -1,0 +1,85 @@
+"""The steps of a fleet, sorted by device, so that all devices can learn one policy.
+
+A step decides the next request of any device, and its reward is that of whichever requests end then.  With dozens of devices, that says
+nearly nothing about the decision.  So a learner gets, for each decision,
+
+    the cost of its own request, once that has ended, plus the price of the time that other devices lose (envs/cost/fleet_price.py)
+
+and the next step of the same device as its successor.  Without that price, each device would learn to take what the others need.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
+from drlctl.envs.cost.fleet_price import FleetPrice
+from drlctl.envs.offload import FeatureDict
+from drlctl.envs.vector_env import OffloadVectorEnv
+
+
+class SortedSteps(NamedTuple):
+    """T steps of N environments, arrays [T, N]."""
+
+    costs: NDArray[np.float64]
+    """NaN if the request has not ended."""
+    following: NDArray[np.int64]
+    """The next step of the same device in the episode; -1 if there is none yet."""
+
+    @property
+    def is_complete(self) -> NDArray[np.bool_]:
+        """Whether a step can be learned from."""
+        is_complete: NDArray[np.bool_] = ~np.isnan(self.costs) & (self.following >= 0)
+        return is_complete
+
+
+class DeviceSteps(OffloadWrapper):
+    """Wraps an OffloadVectorEnv, and records its steps until `take_steps`."""
+
+    def __init__(self, env: OffloadVectorEnv, requests_per_device: int) -> None:
+        super().__init__(env)
+        self._fleet = env
+        self._requests_per_device = requests_per_device
+        self._price = FleetPrice(env.cost_model, np.float64)
+        self._envs = np.arange(env.num_envs)
+        self._step_of = np.full((env.num_envs, env.sim.num_requests), -1)
+        """[N, requests] the step that has decided each request; -1 if it is not among the recorded ones."""
+        self._begin()
+
+    def _begin(self) -> None:
+        self._step_of[:] = -1
+        self._prices: list[NDArray[Any]] = []
+        self._earlier: list[NDArray[np.int64]] = []
+        self._ended: list[tuple[NDArray[Any], ...]] = []
+
+    def reset(self, *, seed: Any = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
+        """See OffloadVectorEnv."""
+        self._begin()
+        return super().reset(seed=seed, options=options)
+
+    def step(self, actions: NDArray[np.int64]) -> VectorStep:
+        """See OffloadVectorEnv."""
+        ids = self._fleet.sim.request_ids
+        self._earlier.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
+        self._step_of[self._envs, ids] = len(self._prices)
+        self._prices.append(self._price.of_others(self._fleet.raw, self._price.factors)[actions, self._envs])
+        result = super().step(actions)
+        ended = self._fleet.ended
+        self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))
+        return result
+
+    def take_steps(self) -> SortedSteps:
+        """The steps since the last call, at least one."""
+        steps, envs, own = map(np.concatenate, zip(*self._ended, strict=True))
+        costs = np.full((len(self._prices), self.num_envs), np.nan)
+        costs[steps[steps >= 0], envs[steps >= 0]] = own[steps >= 0]
+        earlier = np.array(self._earlier)
+        steps, envs = np.nonzero(earlier >= 0)
+        following = np.full(costs.shape, -1)
+        following[earlier[steps, envs], envs] = steps
+        taken = SortedSteps(costs + self._prices, following)
+        self._begin()
+        return taken
