@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
-    from drlctl.envs.make import make_live_devices
+    from drlctl.envs.make import make_live_devices, make_pettingzoo
     from drlctl.envs.scenario import Scenario, load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
@@ -40,7 +40,7 @@ __version__ = "0.2.0.dev0"
 
 __all__ = [
     "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
-    "make_sb3_vec", "make_live_devices",
+    "make_sb3_vec", "make_live_devices", "make_pettingzoo",
     "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
     "DrlctlError", "InvalidInput", "PeerLost",
@@ -53,7 +53,7 @@ _MODULES = {
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),
-    "drlctl.envs.make": ("make_live_devices",),
+    "drlctl.envs.make": ("make_live_devices", "make_pettingzoo"),
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.live.remote import as_guest, find_nodes, on_running_nodes
@@ -14,7 +14,11 @@ from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.profiling.profile import Profile, load_profile
+
+if TYPE_CHECKING:
+    from drlctl.envs.multi_agent import FleetEnv
 
 PROFILE_DIR = Path(__file__).parent / "profiles"
 AnyScenario = Scenario | str | Path
@@ -76,6 +80,18 @@ def make_live_devices(
     cost_model = catalogued(scenario, profile, "validation")
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     return [OffloadEnv(system, cost_model) for system in (first, *first.other_devices)]
+
+
+def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = None, **options: Any) -> FleetEnv:
+    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device (`topology.num_devices`).
+
+    Arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `pettingzoo`.
+    """
+    with needs_extra("pettingzoo", "a PettingZoo environment"):
+        from drlctl.envs.multi_agent import FleetEnv
+
+    scenario, profile = resolve(scenario, profile)
+    return FleetEnv(make_sim(scenario, profile, **options), scenario)
 
 
 def make_sim_vec(num_envs: int = 1, scenario: AnyScenario = "congested", profile: AnyProfile = None, **options: Any) -> OffloadVectorEnv:

@@ -88,6 +88,11 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     | `waited_s` | time for which the live workload waited for this decision; 0 if it came in time, and in the simulator |
     | `error` | the reason of a truncation |
 
+    ## Several devices
+
+    In the simulator, a step decides the next request of any device (`topology.num_devices`), and the requests of all of them count.
+    Request `k` of device `d` has the id `d * workload.num_requests + k`.
+
     ## Training job
 
     If a training job runs beside the requests (`[job]` in the scenario), the agent also sets its local steps per round (tau).  The action
@@ -181,6 +186,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             raise SystemFailure("there is no observation yet; call reset first")
         mask: npt.NDArray[np.bool_] = self._features.mask[0]
         return mask if self._features.tau_mask is None else np.concatenate((mask, self._features.tau_mask[0]))
+
+    def cost_of(self, outcome: Outcome) -> float:
+        """The cost of a request that has ended, as it counts in the rewards."""
+        return float(sum(self._price(OutcomeQuantities(outcome)).values()))
 
     def render(self) -> Any:
         """The picture as an array [height, width, 3] with `rgb_array`; None with `human`, whose window shows every step by itself."""

@@ -1,4 +1,4 @@
-"""The Gymnasium vector environment: N simulated devices in one process."""
+"""The Gymnasium vector environment: N simulated environments in one process."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from drlctl.runtime.profiling.profile import Profile
 class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]):
     """N simulated copies of `OffloadEnv` that step together, for fast training.  Spaces and rewards of each are the same.
 
-    All episodes end together, after `workload.num_requests` steps.  The same step resets them (`AutoresetMode.SAME_STEP`): it returns
+    All episodes end together, after a step for each request.  The same step resets them (`AutoresetMode.SAME_STEP`): it returns
     the first observations of the next episodes, and `infos["final_obs"]` has the last ones of the old episodes.
 
     Every request takes one step here.  That includes those that the device answers or refuses without a decision, which `OffloadEnv`
@@ -78,6 +78,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             own_price=own_price,
             varied_share=varied_share,
         )
+        self.scenario = scenario
         self.num_envs = num_envs
         self.cost_model = self.sim.cost_model
         self._encoder = Encoder(self.cost_model)
@@ -111,7 +112,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     def step(
         self, actions: npt.NDArray[np.int64]
     ) -> tuple[FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]]:
-        """Decide one request of every device: `actions` int64 [N], or [N, 2] with a training job."""
+        """Decide one request in every environment: `actions` int64 [N], or [N, 2] with a training job."""
         step = self.sim.step(actions) if self.cost_model.job is None else self.sim.step(actions[:, 0], actions[:, 1])
         self.ended = step.ended
         infos: dict[str, Any] = {

@@ -17,6 +17,7 @@ EXTRAS = {
     "tensorboard": ("tensorboard",),
     "tune": ("optuna",),
     "ray": ("ray",),
+    "pettingzoo": ("pettingzoo",),
     "video": ("av",),
 }
 """Extra -> the packages it installs, by import name."""

@@ -21,7 +21,7 @@ from drlctl.envs.features.encoder import PRIOR_INDEX
 
 STEPS_PER_DEVICE = 24
 """Steps of each device that DQN collects before it learns from them.  The last one has no successor yet, and is left out."""
-ENOUGH_ENVS, MOST_DEVICES = 16, 1024
+ENOUGH_ENVS, MOST_DEVICES = 32, 2048
 """With fewer environments, Python takes most of the time.  With more devices in all of them, the policy would be updated too rarely."""
 
 

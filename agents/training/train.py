@@ -137,7 +137,7 @@ def train(
         usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
     start = start or _default_start(settings.network, cost_model)
     if num_devices > 1:
-        steps = SB3VecEnv(RequestEnv(DeviceSteps(env, scenario.workload.num_requests), cost_model))
+        steps = SB3VecEnv(RequestEnv(DeviceSteps(env), cost_model))
         agent = make_agent(steps, settings, seed, start, partial(make_fleet_agent, num_devices=num_devices, num_single=num_envs))
     else:
         request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)

@@ -39,10 +39,10 @@ class SortedSteps(NamedTuple):
 class DeviceSteps(OffloadWrapper):
     """Wraps an OffloadVectorEnv, and records its steps until `take_steps`."""
 
-    def __init__(self, env: OffloadVectorEnv, requests_per_device: int) -> None:
+    def __init__(self, env: OffloadVectorEnv) -> None:
         super().__init__(env)
         self._fleet = env
-        self._requests_per_device = requests_per_device
+        self._requests_per_device = env.scenario.workload.num_requests
         self._price = FleetPrice(env.cost_model, np.float64)
         self._envs = np.arange(env.num_envs)
         self._step_of = np.full((env.num_envs, env.sim.num_requests), -1)

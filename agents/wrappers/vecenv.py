@@ -29,10 +29,11 @@ def make_sb3_vec(
     details: bool = False,
     **options: Any,
 ) -> SB3VecEnv:
-    """Make `num_envs` simulated devices, as an environment for the algorithms of stable-baselines3 and sb3-contrib.
+    """Make `num_envs` simulated environments, as one environment for the algorithms of stable-baselines3 and sb3-contrib.
 
     An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
     `shaping`: charge a request's cost when it is decided, not when it ends.  The sum over an episode stays the same.
+    With several devices it has no effect, because it would simulate the whole fleet in each step.
     `details`: put these into each info, which takes time:
 
     | info | contents |
@@ -46,7 +47,8 @@ def make_sb3_vec(
     `scenario`, `profile` and errors as for `make_sim`.
     """
     env = make_sim_vec(num_envs, scenario, profile, **{"expected_error": True, **options})
-    requests = RequestEnv(ShapedRewards(env) if shaping else env, env.cost_model)
+    is_shaped = shaping and env.scenario.topology.num_devices == 1
+    requests = RequestEnv(ShapedRewards(env) if is_shaped else env, env.cost_model)
     return SB3VecEnv(TransformReward(requests, lambda rewards: rewards * reward_scale), details=details)
 
 

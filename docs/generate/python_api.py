@@ -68,7 +68,7 @@ while not (ended or truncated):
 env.close()
 print(f"cost of the episode: {cost:.1f}")
 """,
-        (make_sim, make_live, drlctl.make_live_devices, make_sim_vec, OffloadEnv, OffloadVectorEnv),
+        (make_sim, make_live, drlctl.make_live_devices, drlctl.make_pettingzoo, make_sim_vec, OffloadEnv, OffloadVectorEnv),
     ),
     Section(
         "Requests",

@@ -22,7 +22,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
-from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.errors import InvalidConfig, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig, node_configs
@@ -66,6 +66,8 @@ def _interrupt_deferred() -> Iterator[None]:
         signal.signal(signal.SIGINT, handler)
         if arrived:
             signal.raise_signal(signal.SIGINT)
+MOST_DEVICES = 64
+"""With requests, on one host."""
 
 
 class Process:
@@ -285,8 +287,13 @@ def launch_nodes(
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
     `logs` as in RunningNodes. If the topology predicts difficulty, the predictor of the first model is fitted unless it exists.
-    Raises SystemFailure if a node does not start, after stopping the others.
+    Raises InvalidConfig for more than MOST_DEVICES, and SystemFailure if a node does not start, after stopping the others.
     """
+    if min(num_devices, topology.num_devices) > MOST_DEVICES:
+        raise InvalidConfig(
+            f"each device is a process on this host, so at most {MOST_DEVICES} run live, got {num_devices};"
+            " lower topology.num_devices, or use `drlctl evaluate --simulated`"
+        )
     if topology.device.difficulty:
         ensure_difficulty(model_dirs[0])
     nodes = RunningNodes(entry, logs)

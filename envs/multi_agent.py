@@ -1,0 +1,90 @@
+"""The PettingZoo environment: each device of a simulated fleet is an agent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from gymnasium import spaces
+from pettingzoo import AECEnv
+
+from drlctl.envs.offload import Action, FeatureDict, OffloadEnv
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.node.config import node_name
+
+
+class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
+    """Devices that share servers.  They act in the order in which their requests arrive, so one may act several times in a row.
+
+    Agents are `device`, `device-1` and so on.  Their spaces are those of OffloadEnv, and `infos[agent]["action_mask"]` has the mask.
+    An agent's reward is minus the cost of its own requests that have ended, so the sum over all agents is minus the cost of the fleet.
+    All agents terminate together, after the last request.  Before its first request, an agent observes zeros.
+    """
+
+    metadata: dict[str, Any] = {"name": "drlctl_fleet_v0", "render_modes": [], "is_parallelizable": False}  # noqa: RUF012
+
+    def __init__(self, env: OffloadEnv, scenario: Scenario) -> None:
+        """`env`: a simulated environment of the scenario."""
+        super().__init__()
+        self._env = env
+        self._requests_per_device = scenario.workload.num_requests
+        self.possible_agents = [node_name("device", index) for index in range(scenario.topology.num_devices)]
+
+    def observation_space(self, agent: str) -> spaces.Space[Any]:
+        """The same for all agents."""
+        return self._env.observation_space
+
+    def action_space(self, agent: str) -> spaces.Space[Any]:
+        """The same for all agents."""
+        return self._env.action_space
+
+    def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
+        """Start an episode.  Raises as `OffloadEnv.reset`."""
+        features, info = self._env.reset(seed=seed, options=options)
+        self.agents = list(self.possible_agents)
+        self.rewards = dict.fromkeys(self.agents, 0.0)
+        self._cumulative_rewards = dict.fromkeys(self.agents, 0.0)
+        self.terminations = dict.fromkeys(self.agents, False)
+        self.truncations = dict.fromkeys(self.agents, False)
+        self.infos: dict[str, dict[str, Any]] = {agent: {} for agent in self.agents}
+        self._seen = dict.fromkeys(self.agents, _zeros_like(features))
+        self._select(features, info)
+
+    def observe(self, agent: str) -> FeatureDict:
+        """The features of the agent's latest request."""
+        return self._seen[agent]
+
+    def step(self, action: Action | None) -> None:
+        """Decide the request of `agent_selection`, and simulate until the next request of any device.  None after its termination."""
+        if action is None or self.terminations[self.agent_selection] or self.truncations[self.agent_selection]:
+            self._was_dead_step(action)
+            return
+        self._cumulative_rewards[self.agent_selection] = 0.0
+        features, _, terminated, truncated, info = self._env.step(action)
+        self._clear_rewards()
+        for outcome in info["outcomes"]:
+            self.rewards[self._agent_of(outcome.request_id)] -= self._env.cost_of(outcome)
+        self._accumulate_rewards()
+        if terminated or truncated:
+            self.terminations = dict.fromkeys(self.agents, terminated)
+            self.truncations = dict.fromkeys(self.agents, truncated)
+        else:
+            self._select(features, info)
+
+    def close(self) -> None:
+        """End the episode."""
+        self._env.close()
+
+    def _select(self, features: FeatureDict, info: dict[str, Any]) -> None:
+        agent = self.agent_selection = self._agent_of(info["observation"].request_id)
+        self._seen[agent] = features
+        is_discrete = isinstance(self._env.action_space, spaces.Discrete)
+        mask = {"action_mask": self._env.action_masks().astype(np.int8)} if is_discrete else {}
+        self.infos[agent] = {"observation": info["observation"], **mask}
+
+    def _agent_of(self, request_id: int) -> str:
+        return self.possible_agents[request_id // self._requests_per_device]
+
+
+def _zeros_like(features: Any) -> Any:
+    return {name: np.zeros_like(array) for name, array in features.items()} if isinstance(features, dict) else np.zeros_like(features)

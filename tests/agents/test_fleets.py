@@ -1,0 +1,102 @@
+"""Tests of rules and learners for devices that share servers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.training.configs import Algorithm
+from drlctl.agents.training.fleet import advantages_of
+from drlctl.agents.training.train import train
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
+from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.make import make_sim_vec, resolve
+from drlctl.envs.observation_batch import RawState
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import FleetFactors, load_scenario
+from drlctl.experiments.results.columns import Results
+from drlctl.experiments.results.metrics import worst_device_cost
+
+
+def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
+    return resolve(load_scenario(name, settings=[f"topology.num_devices={num_devices}", f"workload.num_requests={num_requests}"]), None)
+
+
+def test_a_decision_pays_for_the_time_that_others_lose() -> None:
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(edge=2.0, wan=3.0, cloud=5.0))
+    raw = RawState.empty(1)
+    raw.deadline_s = 0.75
+    raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
+    predictor = Predictor(model)
+    alone = predictor.cost_with_queues(predictor.run(raw))
+    raw.contention = np.array([[7.0], [11.0], [13.0]])
+    lost_s = 2 * 7 * model.mean("edge_s") + 3 * 11 * model.mean("wan_bytes") / 1e6 + 5 * 13 * model.mean("cloud_s")
+    np.testing.assert_allclose((predictor.cost_with_queues(predictor.run(raw)) - alone)[:, 0], model.objective.latency_per_s * lost_s)
+
+
+@pytest.mark.slow
+def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
+    held_out = HeldOut(*fleet("grocery", 64, 40), None, num_episodes=3)
+    without = replace(held_out.cost_model, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0))
+    assert held_out.costs_of(QueuePrice(held_out.cost_model)).mean() < 0.8 * held_out.costs_of(QueuePrice(without)).mean()
+
+
+@pytest.mark.slow
+def test_each_step_gets_the_cost_of_its_request_and_the_next_step_of_its_device() -> None:
+    """The recording begins within an episode, and goes on into the next."""
+    scenario, profile = fleet("congested", 3, 5)
+    inner = make_sim_vec(1, replace(scenario, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)), profile)
+    env = DeviceSteps(inner)
+    env.reset(seed=1)
+    ids, costs = [], {}
+    for step in range(20):
+        if step == 4:
+            env.take_steps()
+        ids.append((step // 15, int(inner.sim.request_ids[0])))
+        env.step(np.array([3]))
+        costs |= {(step // 15, request): cost for request, cost in zip(inner.ended.request.tolist(), inner.ended.cost, strict=True)}
+    steps = env.take_steps()
+    ids = ids[4:]
+    np.testing.assert_array_equal(steps.costs[:, 0], [costs.get(key, np.nan) for key in ids])
+    following = [ids.index((episode, n + 1)) if n % 5 < 4 and (episode, n + 1) in ids else -1 for episode, n in ids]
+    assert steps.following[:, 0].tolist() == following
+
+
+def test_advantages_follow_each_device() -> None:
+    """One device has the steps 0, 2 and 4.  The request of the other's step 1 has not ended."""
+    steps = SortedSteps(np.array([[1.0], [np.nan], [2.0], [1.0], [1.0]]), np.array([[2], [3], [4], [-1], [-1]]))
+    values = np.array([[1.0], [7.0], [2.0], [7.0], [4.0]])
+    second = -2 + 0.5 * 4 - 2
+    first = -1 + 0.5 * 2 - 1 + 0.5 * 0.8 * second
+    np.testing.assert_allclose(advantages_of(steps, -steps.costs, values, gamma=0.5, gae_lambda=0.8)[:, 0], [first, 0, second, 0, 0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) -> None:
+    scenario, profile = fleet("congested", 3, 20)
+    options = {"algo": algo, "timesteps": 4000, "num_envs": 12, "num_held_out": 2, "num_evaluations": 2, "out_dir": tmp_path}
+
+    def interrupt(text: str, done: float) -> None:
+        if done > 0:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(scenario, profile, progress=interrupt, **options)
+    first, _, last = train(scenario, profile, resume=True, **options).curve
+    assert last.timesteps >= 4000
+    assert last.learned_cost != first.learned_cost
+    assert last.learned_cost < 1.2 * first.rule_cost
+
+
+def test_the_worst_device_is_found_in_each_episode() -> None:
+    costs = np.array([[[1.0, 3.0, 1.0, np.nan], [0.0, 0.0, 4.0, 6.0]]])
+    devices = np.where(np.isnan(costs), np.nan, [0, 0, 1, 1])
+    assert worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": devices})) == (2 + 5) / 2
+    assert worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": 0 * devices})) is None

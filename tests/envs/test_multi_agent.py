@@ -1,0 +1,36 @@
+"""Tests of the PettingZoo environment."""
+
+from __future__ import annotations
+
+import pytest
+
+import drlctl
+from drlctl.envs.make import make_sim
+
+pettingzoo_test = pytest.importorskip("pettingzoo.test", reason="the extra pettingzoo is not installed")
+pytestmark = pytest.mark.slow
+
+FLEET = drlctl.load_scenario("congested", settings=["topology.num_devices=3", "workload.num_requests=8"])
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # it recommends arrays as observations, names like player_0, and pictures
+def test_it_passes_the_tests_of_pettingzoo() -> None:
+    pettingzoo_test.api_test(drlctl.make_pettingzoo(FLEET), num_cycles=100)
+    pettingzoo_test.seed_test(lambda: drlctl.make_pettingzoo(FLEET), num_cycles=20)
+
+
+def test_each_agent_pays_for_its_own_requests() -> None:
+    """Together they get the rewards of the Gymnasium environment."""
+    env = drlctl.make_pettingzoo(FLEET)
+    env.reset(seed=3)
+    returns = dict.fromkeys(env.agents, 0.0)
+    for agent in env.agent_iter():
+        _, reward, terminated, _, _ = env.last()
+        returns[agent] += reward
+        env.step(None if terminated else 3)
+    single = make_sim(FLEET)
+    single.reset(seed=3)
+    steps = [single.step(3) for _ in range(FLEET.num_requests)]
+    outcomes = [outcome for *_, info in steps for outcome in info["outcomes"]]
+    assert sum(returns.values()) == pytest.approx(sum(reward for _, reward, *_ in steps))
+    assert returns["device-2"] == pytest.approx(-sum(single.cost_of(outcome) for outcome in outcomes if outcome.request_id >= 16))

@@ -1,0 +1,49 @@
+"""Tests of the contention that servers report."""
+
+from __future__ import annotations
+
+import pytest
+
+from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.reports.contention import RecentJobs, add_job, contention_of, mean_jobs
+
+
+def test_the_mean_number_follows_littles_law() -> None:
+    """200 jobs a second that stay for 30 ms are 6 jobs.  After a pause of one time constant, 1 / e of them is left."""
+    jobs = RecentJobs(memory_s=1.0)
+    for number in range(2001):
+        add_job(jobs, 0.03, number / 200)
+    assert mean_jobs(jobs, 10.0) == pytest.approx(6.0, rel=0.01)
+    assert mean_jobs(jobs, 11.0) == pytest.approx(6.0 / 2.718, rel=0.01)
+
+
+def serving(*peers: bytes) -> Downstream:
+    """A server with the nodes a and b, after one job of each of these peers."""
+    down = Downstream()
+    down.is_node(b"a", 0.0)
+    down.is_node(b"b", 0.0)
+    for peer in peers:
+        down.count_work(peer, 0.1, 0.3, 1.0)
+    return down
+
+
+def test_a_node_is_told_the_share_of_the_other_nodes() -> None:
+    down = serving(b"a", b"b", b"b")
+    assert [down.others_share(peer, 1.0) for peer in (b"a", b"b")] == pytest.approx([2 / 4, 1 / 4])
+    assert mean_jobs(down.jobs, 1.0) == pytest.approx(3 * 0.4 / 0.8)
+    assert down.others_share(b"a", 60.0) < 1e-9
+
+
+def test_own_jobs_and_those_of_clients_are_no_contention() -> None:
+    assert serving(b"a", b"client", b"a").others_share(b"a", 1.5) == 0.0
+
+
+def test_an_episode_begins_without_the_jobs_of_the_last() -> None:
+    down = serving(b"a", b"b")
+    down.forget_jobs()
+    assert (mean_jobs(down.jobs, 1.0), down.others_share(b"a", 1.0)) == (0.0, 0.0)
+
+
+def test_devices_of_other_edges_count_only_in_the_cloud() -> None:
+    assert contention_of(0.0, 0.5, 4.0, 4.0, 4.0, 9, 9) == pytest.approx((0.0, 0.0, 2.5))
+    assert contention_of(0.5, 0.5, 4.0, 4.0, 4.0, 9, 9) == pytest.approx((2.5, 2.0, 3.75))
