@@ -2,7 +2,7 @@
 
     python -m benchmarks.sim_speed [NUM_ENVS] [SCENARIO]
 
-Decisions are greedy's and recorded beforehand, so that queues are as long as in training.  Rates are per second of processor time, best
+Decisions are those of the queue price, and recorded beforehand, so that queues are as long as in training.  Rates are per second of processor time, best
 and median of several episodes.
 """
 
@@ -19,13 +19,16 @@ import time
 from collections.abc import Callable
 
 import numpy as np
+from msgspec.structs import replace
 
-from drlctl.envs.features.encoder import PRIOR_INDEX, Encoder
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.compiled.simulator import SimStep, VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 
 NUM_EPISODES = 12
+FLEET = 64
 NUM_BY_EVENTS = 4
 """Environments of the event-driven simulator.  It runs them one after another, so its rate does not depend on their number."""
 
@@ -33,25 +36,39 @@ NUM_BY_EVENTS = 4
 def main(num_envs: int = 256, scenario_name: str = "congested") -> None:
     scenario, profile = resolve(scenario_name, None)
     sim = VectorSim(scenario, profile, num_envs)
-    encoder, seeds = Encoder(sim.cost_model), range(num_envs)
+    encoder = Encoder(sim.cost_model)
     started_s = time.process_time()
-    raw = sim.reset(seeds)
+    sim.reset(range(num_envs))
     print(f"{num_envs} environments, {len(sim.decisions)} candidates, {sim.num_requests} requests per episode")
     print(f"reset with new seeds: {time.process_time() - started_s:.2f} s")
-    actions = np.zeros((sim.num_requests, num_envs), dtype=np.int64)
-    for row in actions:
-        row[:] = encoder.encode(raw).candidates[:, :, PRIOR_INDEX].argmin(axis=1)
-        raw = sim.step(row).raw
+    actions = recorded(sim)
 
     def step_only(step: SimStep) -> None: ...
 
     measure("simulator", sim, actions, step_only)
     measure("simulator and features", sim, actions, lambda step: encoder.encode(step.raw))
     measure("simulator and pending costs", sim, actions, lambda step: sim.pending_cost)
+    if scenario.job is None:
+        fleet = replace(
+            scenario, topology=replace(scenario.topology, num_devices=FLEET), workload=replace(scenario.workload, num_requests=20)
+        )
+        many = VectorSim(fleet, profile, num_envs // 2)
+        measure(f"simulator, {FLEET} devices in each of {many.num_envs} environments", many, recorded(many), step_only, num_episodes=3)
     few = actions[:, :NUM_BY_EVENTS]
     by_events = EventSim(scenario, profile, few.shape[1], decisions=sim.decisions)
     by_events.reset(range(few.shape[1]))
     measure(f"event-driven simulator, {few.shape[1]} environments", by_events, few, step_only, num_episodes=3)
+
+
+def recorded(sim: VectorSim) -> np.ndarray:
+    """The actions of one episode, [requests, environments]."""
+    rule = QueuePrice(sim.cost_model)
+    raw = sim.reset(range(sim.num_envs))
+    actions = np.zeros((sim.num_requests, sim.num_envs), dtype=np.int64)
+    for row in actions:
+        row[:] = rule.choose(raw)
+        raw = sim.step(row).raw
+    return actions
 
 
 def measure(

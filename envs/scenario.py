@@ -166,7 +166,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def episodes_like(self, num_episodes: int) -> int:
         """The number of episodes that tell about as much as this number with one device: devices that share servers vary together."""
-        return math.ceil(num_episodes / math.sqrt(self.topology.num_devices))
+        return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
 
     @property
     def models(self) -> tuple[str, ...]:

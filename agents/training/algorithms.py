@@ -73,7 +73,9 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kin
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int, kind: type[ExploringDQN] = ExploringDQN) -> ExploringDQN:
+def make_dqn(
+    env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int, kind: type[ExploringDQN] = ExploringDQN, train_freq: int = 1
+) -> ExploringDQN:
     """An untrained DQN agent, whose deterministic actions have the least prior cost."""
     kappa = config.reward_scale / 2  # half the root of a prior cost of 0.25 is that cost
     scoring = ScoringConfig(network=config.network, kappa=kappa, prior_index=prior_index)
@@ -85,7 +87,7 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int, kin
         learning_starts=config.learning_starts,
         batch_size=config.batch_size,
         gamma=config.gamma,
-        train_freq=1,
+        train_freq=train_freq,
         gradient_steps=config.gradient_steps,
         target_update_interval=config.target_update_interval,
         exploration_initial_eps=config.exploration_initial,

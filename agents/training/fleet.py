@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.buffers import ReplayBuffer
-from stable_baselines3.common.type_aliases import TrainFreq, TrainFrequencyUnit
 
 from drlctl.agents.training.algorithms import ExploringDQN, make_dqn, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
@@ -40,8 +39,7 @@ def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, n
     else:
         num_steps = STEPS_PER_DEVICE * num_devices
         gradient_steps = math.ceil(config.gradient_steps * num_steps * env.num_envs / num_single)
-        agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), PRIOR_INDEX, seed, FleetDQN))
-        agent.train_freq = TrainFreq(num_steps, TrainFrequencyUnit.STEP)
+        agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), PRIOR_INDEX, seed, FleetDQN, num_steps))
     agent.reward_scale = config.reward_scale
     return agent
 

@@ -54,7 +54,10 @@ def command(
     ] = None,
     insecure: InsecureOption = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
-    episodes: Annotated[int | None, typer.Option(min=2, help=f"With --simulated: number of episodes [default: {NUM_EPISODES}].")] = None,
+    episodes: Annotated[
+        int | None,
+        typer.Option(min=2, help=f"With --simulated: number of episodes [default: {NUM_EPISODES}, fewer with several devices]."),
+    ] = None,
     ray: RayOption = "",
     policy: Annotated[
         list[str] | None,
@@ -143,7 +146,7 @@ def command(
                 bundles=bundles,
                 names=names,
                 reference=reference,
-                num_episodes=episodes or NUM_EPISODES,
+                num_episodes=episodes or pair.scenario.episodes_like(NUM_EPISODES),
                 root=shared or out,
                 name=None if shared else name,
                 ray=ray,

@@ -116,7 +116,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     scenario = quickened(scenario) if quick else shortened(scenario)
     for line in (*scenario.topology.emulation_notice(), *training_notice(scenario)):
         note(line)
-    seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else NUM_EPISODES[simulator_for(scenario, ())]))
+    seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else scenario.episodes_like(NUM_EPISODES[simulator_for(scenario, ())])))
     folder = create_run(root, for_evaluation(scenario), seeds=seeds, learned=LEARNED, name=name)
     build_model(steps, scenario)
     profile = measure(steps, scenario, folder)

@@ -4,7 +4,7 @@ For the edge, the wan and the cloud, a decision pays
 
     price of a second * time that it occupies this resource * jobs of other devices there * factor
 
-because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/reports/contention.py).
+because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/peers/contention.py).
 So a price rises until enough devices go elsewhere, and nobody needs to know how many devices there are.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.

@@ -72,7 +72,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     other_versions: tuple[Version, ...] = ()
     """Versions that it holds beside those, during a rollout."""
     mean_jobs: NotNegative = 0.0
-    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/reports/contention.py)."""
+    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/peers/contention.py)."""
 
     def lacks(self, model: str, version: str) -> bool:
         """Whether it has the model, but not in this version."""
@@ -193,7 +193,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     tensor_bytes: Count = 0
     """Size of the input if it is tensors, such as a camera's pixels, although the model takes picture files too; else 0."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
-    """Jobs of other devices on edge, wan and cloud (runtime/protocol/reports/contention.py)."""
+    """Jobs of other devices on edge, wan and cloud (runtime/protocol/peers/contention.py)."""
 
     def __post_init__(self) -> None:
         if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):

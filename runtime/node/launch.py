@@ -29,6 +29,8 @@ from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
+MOST_DEVICES = 64
+"""Most devices with requests that one host starts."""
 START_S = 60.0
 """A node starts within 2 s on an idle core. On busy cores, at the lowest priority, it took more than 30 s. A process that ends while it
 starts is detected at once."""
@@ -66,8 +68,6 @@ def _interrupt_deferred() -> Iterator[None]:
         signal.signal(signal.SIGINT, handler)
         if arrived:
             signal.raise_signal(signal.SIGINT)
-MOST_DEVICES = 64
-"""With requests, on one host."""
 
 
 class Process:

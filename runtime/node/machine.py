@@ -28,11 +28,11 @@ from drlctl.runtime.protocol.events import Event, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
 from drlctl.runtime.protocol.loading.distribution import Distribution
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
+from drlctl.runtime.protocol.peers.contention import mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
-from drlctl.runtime.protocol.reports.contention import mean_jobs
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache

@@ -15,8 +15,8 @@ from drlctl.envs.simulation.compiled import device, events, hops, local_steps, l
 from drlctl.runtime.energy import radio
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.protocol import admission
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
-from drlctl.runtime.protocol.reports import contention, trends
+from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
+from drlctl.runtime.protocol.reports import trends
 from drlctl.runtime.transport import rate_filter, tcp_model
 
 log = logging.getLogger(__name__)

@@ -34,8 +34,8 @@ from drlctl.envs.workload import draw_all_requests, draw_background
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.node.config import edge_of, node_name
 from drlctl.runtime.node.emulation import LINK_ABOVE, line_of, trace_name
+from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
-from drlctl.runtime.protocol.reports.contention import MEMORY_PERIODS, RecentJobs
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S

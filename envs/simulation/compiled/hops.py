@@ -23,9 +23,8 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime.protocol.admission import longest_wait_s
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
-from drlctl.runtime.protocol.reports import contention
 from drlctl.runtime.transport import tcp_model
 
 

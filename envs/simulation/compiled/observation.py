@@ -10,8 +10,8 @@ from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUES
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.node.device.observer import SAFETY
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers.contention import contention_of
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
-from drlctl.runtime.protocol.reports.contention import contention_of
 from drlctl.runtime.protocol.reports.trends import next_averages
 
 (

@@ -25,9 +25,8 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
-from drlctl.runtime.protocol.peers import link_estimate
+from drlctl.runtime.protocol.peers import contention, link_estimate
 from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT_S
-from drlctl.runtime.protocol.reports import contention
 
 
 def on_work(world: World, event: ScheduledEvent) -> None:

@@ -15,9 +15,9 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 import numpy as np
 
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
+from drlctl.runtime.protocol.peers.contention import RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
-from drlctl.runtime.protocol.reports.contention import RecentJobs
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)

@@ -17,8 +17,8 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.contention import contention_of
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
-from drlctl.runtime.protocol.reports.contention import contention_of
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S, next_trends
 from drlctl.runtime.protocol.task import Task
 

@@ -9,10 +9,9 @@ import numpy as np
 
 from drlctl.runtime.messages import Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
-from drlctl.runtime.protocol.reports import contention
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.protocol.events import Send
-from drlctl.runtime.protocol.reports import contention
-from drlctl.runtime.protocol.reports.contention import MEMORY_PERIODS, RecentJobs
+from drlctl.runtime.protocol.peers import contention
+from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, RecentJobs
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from drlctl.runtime.protocol.peers.contention import RecentJobs, add_job, contention_of, mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.reports.contention import RecentJobs, add_job, contention_of, mean_jobs
 
 
 def test_the_mean_number_follows_littles_law() -> None:
