@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba. That takes about 20 seconds, once: numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba. That takes about 40 seconds, once: numba keeps the result beside the code, or in the user's cache."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ def compiled_loop() -> CompiledLoop:
     """The functions, each of which is compiled or loaded at its first call. Raises ImportError without numba."""
     from numba.extending import register_jitable
 
-    for module in MODULES:
+    for module in MODULES:  # inlined, because a call copies the whole World, which would take half of the time
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
-                register_jitable(no_cfunc_wrapper=True, **OPTIONS | SPECIAL.get(function, {}))(function)
+                register_jitable(no_cfunc_wrapper=True, forceinline=True, **OPTIONS | SPECIAL.get(function, {}))(function)
     digest = _digest()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 
