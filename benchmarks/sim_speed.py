@@ -2,8 +2,8 @@
 
     python -m benchmarks.sim_speed [NUM_ENVS] [SCENARIO]
 
-Decisions are those of the queue price, and recorded beforehand, so that queues are as long as in training.  Rates are per second of processor time, best
-and median of several episodes.
+Decisions are recorded beforehand from the queue price, so that queues are as long as in training.  Rates are per second of processor time,
+best and median of several episodes.
 """
 
 from __future__ import annotations
