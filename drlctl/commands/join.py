@@ -62,7 +62,7 @@ def command(
     The machine makes a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
     and its options, so later `drlctl join` alone starts it, also while the controller is away.  A device only connects outwards.
 
-    With --data, a device trains on these data in the jobs that its edge passes on.  `--data ''` ends that.
+    With --data, a device trains on these data in the jobs that a trainer of the site has signed.  `--data ''` ends that.
     """
     from msgspec.structs import replace
 

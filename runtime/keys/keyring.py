@@ -82,6 +82,10 @@ class Keyring:
         """Whether an allowed key has this name."""
         return any(holder.name == name and holder.roles for holder in self._current().values())
 
+    def is_trainer(self, key: str) -> bool:
+        """Whether this public key is the own one, or has the role trainer."""
+        return any(holder.key == key and "trainer" in holder.roles for holder in self._current().values())
+
     def is_revoked(self, curve_public: bytes) -> bool:
         """Whether the key was revoked. A key that is not in the list was not."""
         found = self._current().get(curve_public)

@@ -70,14 +70,17 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class FitInvite(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Session to edge, and edge to its devices: these devices are the clients of a job on their own data.
+    """Session to edge, and edge to its devices: a trainer asks these devices to train on their own data.
 
     The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats it, so devices may come at any time.
     """
 
     request_id: int
-    job: FitJob
-    clients: tuple[str, ...]
+    job: str
+    terms: bytes
+    """The job, its clients and the time, as the trainer has signed them (runtime/training/common/invitations.py)."""
+    key: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    signature: Annotated[str, msgspec.Meta(max_length=128)] = ""
 
 
 class Enrolment(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -27,6 +27,7 @@ from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.protocol.reuse.streams import Streams
+from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 
 Machine = DeviceMachine | ServerMachine
@@ -46,6 +47,7 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     fallback: Fallback | None = None
     trusts: Callable[[str], bool] = lambda address: False
     """Whether the node may use an edge that others name."""
+    read_invitation: ReadInvitation = trust_nobody
     processor: str = ""
     host_cores: int = 1
     """Cores that the node may use."""
@@ -69,6 +71,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         model_memory=equipment.model_memory,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
         release=equipment.release,
+        read_invitation=equipment.read_invitation,
     )
     if config.tier != "device":
         return ServerMachine(node, tier.handover, equipment.trusts, config.controller)

@@ -21,12 +21,18 @@ from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.permissions import trusts_edge
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
+from drlctl.runtime.training.common.invitations import read_invitation
 
 
 def edge_trust(config: NodeConfig) -> Callable[[str], bool]:
-    """Whether the node may use an edge that others name. A device has keys towards its edges even if it listens without them."""
+    """Whether the node may use an edge that others name."""
+    return partial(trusts_edge, _keyring(config))
+
+
+def _keyring(config: NodeConfig) -> Keyring | None:
+    """A device has keys towards its edges even if it listens without them."""
     has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
-    return partial(trusts_edge, Keyring(Path(config.keys or keys_dir())) if has_keys else None)
+    return Keyring(Path(config.keys or keys_dir())) if has_keys else None
 
 
 def equipment_of(
@@ -52,6 +58,7 @@ def equipment_of(
         release=release,
         fallback=fallback,
         trusts=edge_trust(config),
+        read_invitation=partial(read_invitation, _keyring(config)),
         processor=describe_processor(),
         host_cores=usable_cores(),
     )

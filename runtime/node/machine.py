@@ -36,6 +36,7 @@ from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
+from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.participant import Participant
 
@@ -58,6 +59,7 @@ class NodeMachine:
         model_memory: ModelMemory | None = None,
         power: tuple[ComputePower, RadioPower] | None = None,
         release: HeldRelease | None = None,
+        read_invitation: ReadInvitation = trust_nobody,
     ) -> None:
         """`manifests`: model -> its manifest file, for nodes below. `model_memory`: None if all models are loaded at the start.
 
@@ -75,7 +77,7 @@ class NodeMachine:
         self.scheduler = Scheduler(identity, peers)
         self.measurements = Measurements(models, self.scheduler, downstream, identity, self.distribution.loading)
         self.pipeline = Pipeline(identity, self.cache, self.distribution.loading, self.scheduler, self.measurements, peers, self.counters)
-        self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown)
+        self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown, read_invitation)
         self.releases = Releases(release or HeldRelease(None, models.in_use), self.use)
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""

@@ -80,7 +80,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 }
 """Role -> messages that its holder may send to a node."""
 _ALSO_FROM_ABOVE = frozenset((ManifestQuery, ChunkQuery, FitInvite, FitStop, *_PARTS))
-"""A device follows its edge's invitation only if its operator has allowed that (runtime/training/access.py)."""
+"""A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
 _OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
 

@@ -39,9 +39,6 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     those on the clients' own data run without saving it."""
     private: bool = False
     """Whether the node's examples must stay on it, whatever a job says about its data."""
-
-    follows_edge: bool = False
-    """Whether a device takes jobs on its own data from its edge, and not only from a trainer who connects to it."""
     train_on: str = ""
     """`cpu`, `cpu:CORES`, `cuda`, `cuda:NUMBER` or `mps`. Empty: for its own data a CUDA GPU or else all cores, for other jobs one core."""
 
@@ -49,13 +46,11 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if TRAIN_ON.fullmatch(self.train_on) is None:
             raise InvalidConfig(f"a node trains on cpu, cpu:CORES, cuda, cuda:NUMBER or mps, got {self.train_on!r}")
 
-    def resolve(self, job: FitJob, role: Role = "client", *, is_invited: bool = False) -> FitJob:
-        """The job with this node's paths in place of the names in it. Imports nothing. `is_invited`: the job comes from the node above.
+    def resolve(self, job: FitJob, role: Role = "client") -> FitJob:
+        """The job with this node's paths in place of the names in it. Imports nothing.
 
         Raises NotAllowed for the first name that the operator has not allowed, and for a job that would copy private examples.
         """
-        if is_invited and not (self.follows_edge and job.data.is_own):
-            raise NotAllowed("this device takes no jobs from its edge: its operator allows those on its own data with `drlctl join --data`")
         if job.data.is_own:
             return self._resolve_own(job, role)
         if self.private and job.architecture == "centralised":

@@ -8,6 +8,7 @@ from typing import TypeVar
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import (
     Enrolment,
     Failure,
@@ -26,10 +27,10 @@ from drlctl.runtime.messages import (
     Weights,
     WeightsQuery,
 )
-from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult
+from drlctl.runtime.protocol.events import Instruction, Note, Received, Send, TrainingResult
 from drlctl.runtime.training.central.client import CentralClient
 from drlctl.runtime.training.central.server import CentralServer
-from drlctl.runtime.training.common.invitations import Invitations
+from drlctl.runtime.training.common.invitations import Invitations, ReadInvitation, trust_nobody
 from drlctl.runtime.training.common.parts import Parts, pack_weights
 from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports
 from drlctl.runtime.training.common.relay import Relay
@@ -49,13 +50,19 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 Carrier = TypeVar("Carrier", Received, Send)
 
+ORPHANED_S = 300.0
+"""A node leaves a job on the clients' own data after this time without a message or a new signature of a trainer."""
+
 
 class Participant:
     """Passes training messages and results to the role of the current job."""
 
-    def __init__(self, ports: Ports, slowdown: float) -> None:
+    def __init__(self, ports: Ports, slowdown: float, read_invitation: ReadInvitation = trust_nobody) -> None:
         self._ports = ports
         self._slowdown = slowdown
+        self._read_invitation = read_invitation
+        self._wanted_at_s = 0.0
+        """Time at which a trainer has last shown that it follows the current job."""
         self._start: FitStart | None = None
         self._number = 0
         """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
@@ -83,16 +90,20 @@ class Participant:
         """A training message from a session or another node."""
         if not isinstance(event.message, TensorPart | PartTaken):
             return self._sent(self._on_whole(self._if_busy(self._parts.complete(event))), event.at_s)
-        return [*self._parts.on_part(event, event.message)] if self.job and event.message.job == self.job else []
+        if not self.job or event.message.job != self.job:
+            return []
+        if self._decides_rounds:  # the trainer sends nothing else while it moves weights
+            self._wanted_at_s = event.at_s
+        return [*self._parts.on_part(event, event.message)]
 
     def _on_whole(self, event: Received) -> list[Instruction]:
         match event.message:
             case FitStart():
-                return self._on_start(event.peer, event.message)
+                return self._on_start(event.peer, event.message, event.at_s)
             case FitInvite() if event.source == "up":
-                return self._on_invitation(event.message)
-            case FitInvite(request_id=request_id, job=invited):
-                if self._start is not None and self._start.job != invited:
+                return self._on_invitation(event.message, event.at_s)
+            case FitInvite(request_id=request_id, job=job):
+                if self.job not in {"", job}:
                     return [self._busy(event.peer, request_id)]
                 return self._invitations.invite(event.peer, event.message)
             case Enrolment():
@@ -104,6 +115,8 @@ class Participant:
             case WeightsQuery():
                 return [self._give_weights(event.peer, event.message)]
             case FitQuery(request_id=request_id, job=job):
+                if job == self.job:
+                    self._wanted_at_s = event.at_s
                 if job != self.job or self._role is None:
                     return [self._refuse(event.peer, request_id, f"no job {job!r} is running on this node")]
                 report = self._role.report(request_id, event.message.since_round)
@@ -137,7 +150,10 @@ class Participant:
         return self._sent(self._role.on_done(result, at_s), at_s) if self._role is not None else []
 
     def tick(self, at_s: float) -> list[Instruction]:
-        """Call the role's `tick` if it is due."""
+        """Call the role's `tick` if it is due, or leave a job whose trainer has gone."""
+        if self._start is not None and self._start.job.data.is_own and at_s - self._wanted_at_s > ORPHANED_S:
+            details = {"job": self.job, "reason": f"no trainer has followed it for {ORPHANED_S:g} s"}
+            return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon()]
         return self._sent(self._role.tick(at_s), at_s) if self._role is not None and at_s >= self._role.next_tick_at_s else []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
@@ -195,9 +211,10 @@ class Participant:
 
     # ------------------------------------------------------------ starting and stopping
 
-    def _on_start(self, peer: bytes, start: FitStart) -> list[Instruction]:
+    def _on_start(self, peer: bytes, start: FitStart, at_s: float) -> list[Instruction]:
         if self._start is not None and self._start.job != start.job:
             return [self._busy(peer, start.request_id)]
+        self._wanted_at_s = at_s
         if self._start is not None and self._prepared is not None:
             return [self._ready(peer, start.request_id, self._prepared)]
         if start.role == "peer" and self._ports.name not in start.clients:
@@ -207,16 +224,22 @@ class Participant:
         out = self._begin(start, is_invited=False) if self._start is None else []
         return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))] if self._lacks_weights else out
 
-    def _on_invitation(self, invite: FitInvite) -> list[Instruction]:
-        """A new job of the edge replaces its last one, whose end the device may have missed."""
-        job = invite.job
-        if self._ports.name not in invite.clients:
+    def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
+        """A new job replaces the last one of an invitation, whose end the device may have missed."""
+        if self._start is not None and not self._is_invited:
+            is_same = invite.job == self.job
+            return self._enrol(self.job, self._prepared) if is_same else self._enrol(invite.job, error=self._why_busy())
+        try:
+            terms = self._read_invitation(invite)
+        except NotAllowed as exc:
+            return self._enrol(invite.job, error=str(exc))
+        job = terms.job
+        if self._ports.name not in terms.clients:
             return self._enrol(job.name, error="it is no client of this job")
+        self._wanted_at_s = at_s
         if self._start is not None and self._start.job == job:
             return self._enrol(job.name, self._prepared)
-        if self._start is not None and not self._is_invited:
-            return self._enrol(job.name, error=f"busy with job {self.job!r}; stop it first")
-        start = FitStart(request_id=invite.request_id, job=job, role="client", client=invite.clients.index(self._ports.name))
+        start = FitStart(request_id=invite.request_id, job=job, role="client", client=terms.clients.index(self._ports.name))
         return [*self.abandon(), *self._begin(start, is_invited=True), *self._enrol(job.name)]
 
     def _enrol(self, job: str, prepared: Prepared | None = None, error: str = "") -> list[Instruction]:
@@ -241,7 +264,6 @@ class Participant:
             slowdown=self._slowdown,
             number=self._number,
             start=weights,
-            is_invited=self._is_invited,
         )
 
     def _on_prepared(self, prepared: Prepared, at_s: float) -> list[Instruction]:
@@ -299,7 +321,12 @@ class Participant:
         return self._ports.down_control(peer, _as_ready(request_id, prepared))
 
     def _busy(self, peer: bytes, request_id: int) -> Instruction:
-        return self._refuse(peer, request_id, f"busy with job {self.job!r}; stop it first")
+        return self._refuse(peer, request_id, self._why_busy())
+
+    def _why_busy(self) -> str:
+        if self._start is not None and self._start.job.data.is_own:
+            return f"busy with job {self.job!r}; if its `drlctl fit` was killed, resume it, or wait for {ORPHANED_S / 60:g} minutes"
+        return f"busy with job {self.job!r}; stop it first"
 
     def _refuse(self, peer: bytes, request_id: int, message: str) -> Instruction:
         return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message))

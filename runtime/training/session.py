@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, PeerLost, RoundFailed
+from drlctl.runtime.keys.keyring import own_key
 from drlctl.runtime.messages import (
     Enrolment,
     Failure,
@@ -27,6 +28,7 @@ from drlctl.runtime.messages import (
     SetTau,
     WeightsQuery,
 )
+from drlctl.runtime.training.common.invitations import RENEW_S, Terms, sign_invitation
 from drlctl.runtime.training.exchanges import fetch_weights, invite_devices, send_weights
 from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, AssignedRole
 from drlctl.runtime.transport.session import Session
@@ -55,7 +57,10 @@ class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FitSession:
-    """One job on running nodes. Leaving the `with` block closes the connections; the job continues unless it is stopped."""
+    """One job on running nodes. Leaving the `with` block closes the connections; the job continues unless it is stopped.
+
+    A job on the clients' own data continues only for ORPHANED_S (participant.py).
+    """
 
     def __init__(
         self,
@@ -77,6 +82,9 @@ class FitSession:
         self._is_gone = is_gone
         self._stack = ExitStack()
         context = self._stack.enter_context(Context(keys, insecure))
+        self._keyring = context.keyring
+        self._invitation: FitInvite | None = None
+        self._signed_at_s = 0.0
         self._sessions = {
             name: self._stack.enter_context(Session(context, place.address)) for name, place in self._places.items() if place.address
         }
@@ -93,10 +101,9 @@ class FitSession:
     def enrol(self) -> list[EnrolledClient]:
         """Let the clients of a job on their own data load them, and return what each says. It waits as long as one is loading.
 
-        Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if an edge does not answer.
+        Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
-        requests = {name: self._try_start(name) for name in self._clients if name in self._sessions}
-        found = {name: self._enrolled(name, request_id) for name, request_id in requests.items()}
+        found = self._start_clients()
         awaited = {name: time.perf_counter() for name in self._clients if name not in found or found[name].ready is not None}
         while awaited:
             for edge, answer in self._invite():
@@ -113,7 +120,9 @@ class FitSession:
         return [found.get(name, EnrolledClient(name=name)) for name in self._clients]
 
     def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
-        """Give every node its role, from the top down. All nodes load at the same time. Clients with their own data get it from `enrol`.
+        """Give every node its role, from the top down. All nodes load at the same time.
+
+        Clients with their own data get it from `enrol`, and their edges from `revive` if they are away now.
 
         Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
         """
@@ -124,7 +133,10 @@ class FitSession:
             if given_up():
                 raise PeerLost(f"job {self.job.name!r} was cancelled before all nodes were ready")
 
-        requests = {name: self._send_start(name) for name in self._order() if not (self.job.data.is_own and name in self._clients)}
+        if self.job.data.is_own:
+            requests = {self._server: self._send_start(self._server), **self._start_present(self._between)}
+        else:
+            requests = {name: self._send_start(name) for name in self._order()}
         limit_s = PREPARE_S + PREPARE_NODE_S * len(requests) if timeout_s is None else timeout_s
         until_s = time.perf_counter() + limit_s
         ready = {}
@@ -213,7 +225,8 @@ class FitSession:
             except PeerLost:
                 continue
         if len(self._sessions) < len(self._places):
-            self._invite(is_patient=True)
+            with suppress(PeerLost, InvalidInput):
+                self._invite()
         return revived
 
     def stop(self, *, erase: bool = False) -> None:
@@ -235,41 +248,61 @@ class FitSession:
     def _clients(self) -> tuple[str, ...]:
         return tuple(name for name, place in self._places.items() if place.role in {"client", "peer"})
 
-    def _invite(self, *, is_patient: bool = False) -> list[tuple[str, Enrolment]]:
-        """The answers of invited devices, each with the name of its edge. `is_patient`: skip edges that are away or busy."""
-        edges = [self._server] if self.job.root == "edge" else [name for name, place in self._places.items() if place.role in BETWEEN]
+    @property
+    def _between(self) -> list[str]:
+        return [name for name, place in self._places.items() if place.role in BETWEEN]
+
+    def _invite(self) -> list[tuple[str, Enrolment]]:
+        """The answers of invited devices, each with the name of its edge. Raises like `invite_devices`, but PeerLost only for all edges."""
+        edges = [self._server] if self.job.root == "edge" else self._between
         answers = []
+        lost = []
         for edge in edges:
-            invite = FitInvite(request_id=next(_ids), job=self.job, clients=self._clients)
             try:
-                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], invite, ANSWER_S)]
-            except (PeerLost, InvalidInput):
-                if not is_patient:
-                    raise
+                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], self._signed_invitation(), ANSWER_S)]
+            except PeerLost as exc:
+                lost.append(f"{edge}: {exc}")
+        if len(lost) == len(edges):
+            raise PeerLost("\n".join(lost))
         return answers
 
-    def _try_start(self, name: str) -> int | None:
-        try:
-            return self._send_start(name)
-        except PeerLost:
-            return None
+    def _signed_invitation(self) -> FitInvite:
+        now_s = time.time()
+        if self._invitation is None or abs(now_s - self._signed_at_s) > RENEW_S:
+            key = self._keyring.own if self._keyring is not None else own_key()
+            self._invitation = sign_invitation(Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key)
+            self._signed_at_s = now_s
+        return msgspec.structs.replace(self._invitation, request_id=next(_ids))
 
-    def _enrolled(self, name: str, request_id: int | None) -> EnrolledClient:
-        """A client's answer to its start. While it loads, questions about the job show whether it is still there."""
-        session = self._sessions[name]
-        heard_s = time.perf_counter()
-        with suppress(PeerLost):
-            while request_id is not None and time.perf_counter() - heard_s < SILENT_S:
-                if (received := session.receive(CHECK_S)) is None:
-                    session.send(FitQuery(request_id=next(_ids), job=self.job.name))
-                    continue
-                heard_s = time.perf_counter()
-                answer = received[0]
-                if isinstance(answer, FitReady) and answer.request_id == request_id:
-                    return EnrolledClient(name=name, ready=answer)
-                if isinstance(answer, Failure | Refused) and answer.request_id == request_id:
-                    return EnrolledClient(name=name, error=answer.message)
-        return EnrolledClient(name=name)
+    def _start_present(self, names: Iterable[str]) -> dict[str, int]:
+        """Name -> id of the request, for the nodes that have a connection."""
+        requests = {}
+        for name in names:
+            with suppress(PeerLost):
+                requests[name] = self._send_start(name)
+        return requests
+
+    def _start_clients(self) -> dict[str, EnrolledClient]:
+        """The answers of the clients with an address. Questions about the job show that one is still loading, and keep the others in it."""
+        found = {name: EnrolledClient(name=name) for name in self._clients if name in self._sessions}
+        requests = self._start_present(found)
+        awaited = dict.fromkeys(requests, time.perf_counter())
+        while awaited:
+            for name, request_id in requests.items():
+                session = self._sessions[name]
+                with suppress(PeerLost):
+                    session.send(FitQuery(request_id=next(_ids), job=self.job.name), timeout_s=0.0)
+                while (received := session.receive(0.0)) is not None:
+                    answer = received[0]
+                    awaited[name] = time.perf_counter()
+                    if isinstance(answer, FitReady) and answer.request_id == request_id:
+                        found[name] = EnrolledClient(name=name, ready=answer)
+                    elif isinstance(answer, Failure | Refused) and answer.request_id == request_id:
+                        found[name] = EnrolledClient(name=name, error=answer.message)
+            loading = (name for name in awaited if found[name].ready is None and not found[name].error)
+            awaited = {name: awaited[name] for name in loading if time.perf_counter() - awaited[name] < SILENT_S}
+            self._sessions[self._server].receive(POLL_S if awaited else 0.0)
+        return found
 
     def _present(self) -> list[str]:
         """Nodes that have not ended. Each of the others would cost a timeout."""

@@ -145,7 +145,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return cast(TrainingResult, done)
 
     def _prepare(self, task: Prepare) -> Prepared:
-        job = self._access.resolve(task.job, task.role, is_invited=task.is_invited)  # before any import, for every role
+        job = self._access.resolve(task.job, task.role)  # before any import, for every role
         task = msgspec.structs.replace(task, job=job)
         self._folder = task.folder
         if task.role == "relay":
@@ -155,8 +155,6 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._slowdown = task.slowdown
         self._cancelled_round = -1
         self._steps = ShortestDurations()
-        if job.transfer is not None or (job.data.is_own and task.role == "client"):
-            _lower_priority()  # the server may train a base first, and a client reads all its files
         try:
             self._trainer, hardware = self._make_trainer(task)
         except ModuleNotFoundError as exc:
@@ -174,6 +172,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         if task.job.data.is_own and task.role != "client":
             return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task, self._after_step), ""
         trainers = importlib.import_module("drlctl.runtime.training.trainers")
+        if task.job.transfer is not None or task.job.data.is_own:  # the server may train a base first, and a client reads all its files
+            _lower_priority()  # not earlier: loading torch holds the interpreter's lock, so requests wait until it is done
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
         self._step_began = (time.perf_counter(), self._busy_s())

@@ -41,9 +41,9 @@ def run_on_machines(
             clients = everybody.enrol()
             on_clients(clients_grid(job, clients))
             check_clients(job, clients)
-            note(*doubts(job, clients))
+            note(*doubts(job, clients), who_may_join(job, machines))
             with connect({client.name: client.edge for client in clients}) as session:
-                records = follow(session, progress, result)
+                records = follow(session, progress, result, [client.name for client in clients if client.ready is None])
             is_done = True
         finally:
             everybody.stop(erase=is_done)
@@ -91,6 +91,14 @@ def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
     if not any(one.num_held_back for one in ready):
         lines.append("no client holds an example back, so the accuracy stays unknown")
     return lines
+
+
+def who_may_join(job: FitJob, machines: Machines) -> str:
+    """A line about the devices that come later."""
+    if job.architecture == "hierarchical" and len(machines.edges) > 1:
+        first = next(iter(machines.edges))
+        return f"each of these clients may come and go at its present edge, an absent one at {first}; other devices need a new job"
+    return "these clients may come and go; other devices need a new job"
 
 
 def _has_class(job: FitJob, ready: FitReady) -> np.ndarray:

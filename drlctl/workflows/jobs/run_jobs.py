@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +10,7 @@ import numpy as np
 from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
-from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
+from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.training.role_assignment import assign_roles
@@ -68,10 +68,11 @@ def run_job(
     return records
 
 
-def follow(session: FitSession, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
+def follow(session: FitSession, progress: Progress, result: Path | None = None, absent: Collection[str] = ()) -> tuple[RoundRecord, ...]:
     """Start a session's job, and return the records of all rounds once it is done.  Raises like `FitSession.start` and `run`.
 
     `result`: the file for the state dict of the trained network.  A `local` job has none, because each client has its own.
+    `absent`: the clients with their own data that are away at the start.
     """
     job = session.job
     ready = session.start()
@@ -80,7 +81,17 @@ def follow(session: FitSession, progress: Progress, result: Path | None = None) 
     server = next(iter(ready))
     if job.folder and not ready[server].keeps_state:
         note(f"{server} has no --state-dir, so this job begins anew if it is interrupted")
-    report = session.run(lambda record, _: progress(round_line(job, record), record.round / job.rounds))
+    away = set(absent)
+
+    def on_record(record: RoundRecord, _: FitReport) -> None:
+        if job.data.is_own and record.round > before:
+            note(*(f"round {record.round} goes without {name}" for name in record.missing if name not in away))
+            note(*(f"{name} takes part from round {record.round} on" for name in record.clients if name in away))
+            away.update(record.missing)
+            away.difference_update(record.clients)
+        progress(round_line(job, record), record.round / job.rounds)
+
+    report = session.run(on_record)
     if result is not None and job.architecture != "local":
         from drlctl.runtime.training.model import save_result  # imports torch
 

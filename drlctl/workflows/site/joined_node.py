@@ -91,7 +91,6 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
             networks=options.networks or (),
             data=options.data or {},
             state_dir=str(folder / "jobs"),
-            follows_edge=is_device and bool(options.data),
             train_on=options.train_on or "",
         ),
     )

@@ -1,12 +1,74 @@
-"""An edge invites its devices to a job, because a device that only connects outwards is out of the session's reach."""
+"""Invitations to a job, for devices that only connect outwards. A trainer signs them, and an edge passes them on.
+
+An invitation has the time of its signature, and the trainer signs it again while the job runs. So an edge can neither make up a job,
+nor repeat an old one, nor keep its devices in one that has ended.
+"""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.messages import Enrolment, FitInvite, FitReport, FitStop
+from drlctl.runtime.errors import NotAllowed
+from drlctl.runtime.keys.identity import OwnKey, is_signed
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.messages import Enrolment, FitInvite, FitJob, FitReport, FitStop
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.common.ports import Ports
+
+VALID_S = 300.0
+"""Largest difference between the time of an invitation and a device's clock. Source: the default clock skew of Kerberos, RFC 4120."""
+RENEW_S = 60.0
+"""Age at which a trainer signs an invitation again."""
+_PURPOSE = b"drlctl invitation\n"
+"""Prefix of the signed data, so that a signature of something else is not valid for an invitation."""
+
+
+class Terms(msgspec.Struct, frozen=True, kw_only=True):
+    """The signed content of an invitation."""
+
+    job: FitJob
+    clients: tuple[str, ...]
+    signed_at_s: float
+    """Seconds since 1970."""
+
+
+def sign_invitation(terms: Terms, key: OwnKey | None) -> FitInvite:
+    """The invitation. Without a key, it only asks at which edge the clients of a job are."""
+    data = msgspec.msgpack.encode(terms)
+    public, signature = (key.public, key.sign(_PURPOSE + data)) if key is not None else ("", "")
+    return FitInvite(request_id=0, job=terms.job.name, terms=data, key=public, signature=signature)
+
+
+def read_invitation(keyring: Keyring | None, invite: FitInvite) -> Terms:
+    """The terms, if a trainer of this keyring has signed them within VALID_S of now, for a job on the clients' own data.
+
+    Such a job sends no examples and no activations (NO_OWN_DATA in runtime/messages/training_job.py). Raises NotAllowed.
+    """
+    if keyring is None or not keyring.is_trainer(invite.key) or not is_signed(_PURPOSE + invite.terms, invite.signature, invite.key):
+        raise NotAllowed("no key with the role trainer on this device has signed the job: see `drlctl keys allow`")
+    try:
+        terms = msgspec.msgpack.decode(invite.terms, type=Terms)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
+        raise NotAllowed(f"this device cannot read the job: {exc}; upgrade drlctl on it") from exc
+    off_s = abs(time.time() - terms.signed_at_s)
+    if not off_s <= VALID_S:
+        raise NotAllowed(
+            f"this device's clock differs by {off_s:.0f} s from the time of the job's signature, expected at most {VALID_S:g} s;"
+            " set the clocks of the device and of the trainer's host"
+        )
+    if terms.job.name != invite.job or not terms.job.data.is_own:
+        raise NotAllowed("an edge may pass on only jobs on the clients' own data, and only under their names")
+    return terms
+
+
+ReadInvitation = Callable[[FitInvite], Terms]
+"""`read_invitation` with a node's keyring."""
+trust_nobody: ReadInvitation = partial(read_invitation, None)
 
 
 class Invitations:
@@ -15,14 +77,16 @@ class Invitations:
     def __init__(self, ports: Ports) -> None:
         self._ports = ports
         self._job = ""
+        self._terms = b""
         self._answers: dict[bytes, Enrolment] = {}
         """By connection, the latest last. A device that starts again has another connection, so it is invited again."""
 
     def invite(self, session: bytes, invite: FitInvite) -> list[Instruction]:
-        """Pass the invitation on to the devices without a final answer, and tell the session all answers so far."""
+        """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far."""
         below = self._ports.below
-        known = self._answers if invite.job.name == self._job else {}
-        self._job = invite.job.name
+        known = self._answers if invite.terms == self._terms else {}
+        self._job = invite.job
+        self._terms = invite.terms
         answers = [replace(answer, request_id=invite.request_id) for answer in known.values()]
         self._answers = {peer: answer for peer, answer in known.items() if peer in below and answer.is_final}
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)

@@ -61,8 +61,6 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     """Number of the start request at this node."""
     start: Payload = NO_PAYLOAD
     """At the server of a job with a model, the tensors of the session's Weights."""
-    is_invited: bool = False
-    """Whether the job comes from the node above, and not from a trainer."""
     hardware: Hardware = ONE_CORE
 
     @property

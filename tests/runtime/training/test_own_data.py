@@ -12,7 +12,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from drlctl.runtime.errors import InvalidModel, NotAllowed
+from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, LocalSpec, Message, PrivacyConfig, Round, StragglerSpec, TauSpec, TensorPart
 from drlctl.runtime.models.added.hub_architectures import transformers
 from drlctl.runtime.models.added.spec import add_spec
@@ -21,7 +21,6 @@ from drlctl.runtime.models.learn.trained_network import own_network
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.common import parts
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.model import job_of_model, save_result
@@ -160,15 +159,6 @@ def test_a_node_with_other_code_refuses(shops: dict[str, Path], monkeypatch: pyt
 def test_other_architectures_say_why_they_take_no_own_data(architecture: str) -> None:
     with pytest.raises(ValueError, match="use `federated`"):
         replace(JOB, architecture=architecture, cut=1, local=LocalSpec())
-
-
-def test_an_edge_starts_only_jobs_on_data_that_the_operator_has_offered_to_it() -> None:
-    offering = TrainingAccess(data={"stock": "/data"}, follows_edge=True)
-    assert offering.resolve(JOB, is_invited=True).data.source == "/data"
-    copying = FitJob(architecture="centralised", data=DataSpec(source="stock"))
-    for access, job in ((replace(offering, follows_edge=False), JOB), (offering, copying)):
-        with pytest.raises(NotAllowed, match="takes no jobs from its edge"):
-            access.resolve(job, is_invited=True)
 
 
 @pytest.mark.parametrize(

@@ -124,6 +124,8 @@ class Wires:
             due_s = min(node.part.next_tick_at_s for node in self._nodes.values())
             self.at_s = max(self.at_s, due_s) + 1e-3
             for node in self._nodes.values():
+                if self.job.data.is_own:  # as a session does, or else the node would leave the job
+                    self.hand(node.name, SESSION, FitQuery(request_id=8, job=self.job.name, since_round=self.job.rounds))
                 self._perform(node, node.part.tick(self.at_s))
         raise AssertionError(f"the job is not over after {max_steps} messages: {self.report()}")
 

@@ -204,7 +204,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Gossip(request_id=1, job="j", source="a", target="b", weight=0.5), [FLOATS]),
     (PeerState(request_id=1, job="j", client="a", round=1, weight=0.5, num_examples=3, metrics={"loss": 0.1}), [FLOATS]),
     (Declined(job="j", client="a", round=2, message="out of memory"), []),
-    (FitInvite(request_id=1, job=FitJob(), clients=("a", "b")), []),
+    (FitInvite(request_id=1, job="j", terms=b"\x80", key="ab", signature="cd"), []),
     (Enrolment(job="j", client="a", ready=FitReady(request_id=0, num_examples=3, num_parameters=2, classes=b"\xa0")), []),
     (Score(job="j", client="a", num_rounds=2, tally=Tally(num_right=1, num_examples=4, loss=0.5)), []),
     (WeightsQuery(request_id=1, job="j"), []),

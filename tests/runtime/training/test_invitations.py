@@ -1,0 +1,107 @@
+"""What an edge can make a device do with invitations, and how long a node stays in a job without its trainer."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart, Message
+from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
+from drlctl.runtime.protocol.identity import Identity
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
+from drlctl.runtime.training.common.invitations import VALID_S, Terms, read_invitation, sign_invitation
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.tasks import Forget, Prepare
+from drlctl.runtime.training.participant import ORPHANED_S, Participant
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+
+TRAINER, EDGE, STRANGER = (OwnKey(bytes([number]) * 32) for number in (1, 2, 3))
+JOB = FitJob(name="j", model="products", data=DataSpec(source="stock", partition="own", num_clients=1))
+
+
+def participant(keys: Path) -> Participant:
+    make_keys(keys)
+    allow(keys, "trainer", TRAINER.public, ("trainer",))
+    allow(keys, "edge", EDGE.public, ("edge", "peer"))
+    up = Connection(period_s=1.0, timeout_s=1e9)
+    up.heard(0.0)
+    down = Downstream()
+    down.is_node(b"below", 0.0)
+    ports = Ports(Identity(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
+    return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
+
+
+def invitation(key: OwnKey | None = TRAINER, job: FitJob = JOB, age_s: float = 0.0, client: str = "shop") -> FitInvite:
+    return sign_invitation(Terms(job=job, clients=(client,), signed_at_s=time.time() - age_s), key)
+
+
+def hand(node: Participant, message: Message, at_s: float = 0.0, source: Source = "up", peer: bytes = b"") -> list[Instruction]:
+    return node.on_message(Received(source=source, peer=peer, message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
+
+
+def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signed(tmp_path: Path) -> None:
+    """The others do not end its job either."""
+    device = participant(tmp_path)
+    assert [one.job for one in hand(device, invitation()) if isinstance(one, Prepare)] == [JOB]
+    other = replace(JOB, name="other")
+    refused = [
+        ("role trainer", invitation(None, other)),
+        ("role trainer", invitation(EDGE, other)),
+        ("role trainer", invitation(STRANGER, other)),
+        ("role trainer", replace(invitation(), job="other", terms=invitation(job=other).terms)),
+        ("role trainer", replace(invitation(EDGE, other), key=TRAINER.public)),
+        ("clock", invitation(job=other, age_s=2 * VALID_S)),
+        ("clock", invitation(job=other, age_s=-2 * VALID_S)),
+        ("their names", replace(invitation(), job="other")),
+        ("own data", invitation(job=FitJob(name="other", architecture="centralised", data=DataSpec(source="stock")))),
+        ("no client", invitation(job=other, client="another shop")),
+    ]
+    for reason, invite in refused:
+        (answer,) = hand(device, invite)
+        assert isinstance(answer, Send)
+        assert isinstance(answer.message, Enrolment)
+        assert reason in answer.message.error
+        assert device.job == JOB.name
+
+
+def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:
+    device = participant(tmp_path)
+    hand(device, invitation())
+    hand(device, invitation(), ORPHANED_S)
+    assert device.tick(1.5 * ORPHANED_S) == []
+    for stale in (invitation(age_s=2 * VALID_S), invitation(EDGE)):
+        hand(device, stale, 2 * ORPHANED_S)
+    assert Forget(job=JOB.name) in device.tick(2 * ORPHANED_S + 1)
+    assert not device.job
+
+
+@pytest.mark.parametrize(("job", "stays"), [(JOB, False), (FitJob(name="j"), True)])
+def test_a_node_leaves_a_job_on_own_data_when_its_trainer_has_gone(tmp_path: Path, job: FitJob, stays: bool) -> None:
+    node = participant(tmp_path)
+    hand(node, FitStart(request_id=1, job=job, role="client"), source="down")
+    hand(node, FitQuery(request_id=2, job="j"), ORPHANED_S, "down")
+    assert node.tick(1.5 * ORPHANED_S) == []
+    hand(node, invitation(None, job), 2 * ORPHANED_S)
+    node.tick(2 * ORPHANED_S + 1)
+    assert bool(node.job) == stays
+
+
+def test_an_edge_passes_on_each_new_signature(tmp_path: Path) -> None:
+    edge = participant(tmp_path)
+
+    def is_passed_on(invite: FitInvite) -> bool:
+        return any(isinstance(one, Send) and one.peer == b"below" for one in hand(edge, invite, source="down", peer=b"session"))
+
+    first = invitation(age_s=60.0)
+    assert is_passed_on(first)
+    hand(edge, Enrolment(job="j", client="shop", error="no such data"), source="down", peer=b"below")
+    assert not is_passed_on(first)
+    assert is_passed_on(invitation())
