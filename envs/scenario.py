@@ -141,6 +141,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return self.fit.data.num_clients if self.job is not None else self.topology.num_devices
 
     @property
+    def trains_its_model(self) -> bool:
+        """Whether a job beside the requests trains the model that answers them."""
+        return self.job is not None and self.fit.model == self.model
+
+    @property
     def models(self) -> tuple[str, ...]:
         """All models that the nodes serve, beginning with the workload's."""
         return (self.model, *self.other_models)

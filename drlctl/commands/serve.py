@@ -57,14 +57,14 @@ def command(
     from drlctl.serving.controller.daemon import Daemon
 
     configure(verbose=verbose)
+    if site is not None and keys is None and (not insecure or (site / "keys").exists()):
+        keys = site / "keys"
     config = DaemonConfig(
         bundle=bundle,
         site=site,
         listen=listen,
         http=http,
-        keys=site / "keys"
-        if site is not None and keys is None
-        else find_keys(keys, insecure, listen, *([f"http://{http}"] if http else [])),
+        keys=find_keys(keys, insecure, listen, *([f"http://{http}"] if http else [])),
         older=older,
         certificate=certificate,
         insecure=insecure,

@@ -15,6 +15,7 @@ from drlctl.commands.options import (
     LearningOption,
     MaxDriftOption,
     ModelOption,
+    OutOption,
     OwnPolicyOption,
     ProfileOption,
     SetOption,
@@ -68,6 +69,10 @@ def command(
     learning: LearningOption = None,
     state: StateOption = None,
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
+    workload: Annotated[
+        bool, typer.Option("--workload/--no-workload", help="If the scenario trains its model, send its requests, with labels.")
+    ] = True,
+    out: OutOption = Path("runs"),
 ) -> None:
     """Run the device, edge and cloud of a scenario on this host.
 
@@ -76,19 +81,21 @@ def command(
 
     Send requests with `drlctl infer`, or to the --http address, where a browser also shows a live page.  The nodes run until Ctrl-C or
     SIGTERM, and one that crashes is restarted.  If stdout is no terminal, it gets one JSON line with the addresses when they are ready.
+
+    If the scenario has a training job, a folder in --out gets its weights.  If the job trains the served model, as in `train-and-serve`,
+    each better version is released while requests go on.
     """
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.envs.cost.model import build_cost_model
     from drlctl.envs.scenario import load_scenario
     from drlctl.fronts.http.front import HttpFront
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
-    from drlctl.serving.controller.served import served_bundle
-    from drlctl.system.cluster import cost_model_file, published_system
+    from drlctl.serving.controller.served import served_bundle, served_site
+    from drlctl.system.cluster import published_system
     from drlctl.system.monitor import SystemHealth
     from drlctl.system.profiles import find_pair
     from drlctl.system.state import check_unpublished, state_path
-    from drlctl.workflows.generalist import generalist_folder
+    from drlctl.workflows.jobs.beside_requests import attending_job, temporary_site
     from drlctl.workflows.profiles.profiling import scenario_of
 
     configure()
@@ -98,43 +105,63 @@ def command(
     path = state_path(state)
     logs = (logs or log_dir()).absolute()
     check_unpublished(path)
-    if trained is not None:
-        model = model or trained.manifest.cost_model.model
+    model = model or (trained.manifest.cost_model.model if trained is not None else "")
     pair = find_pair(chosen, model, profile)
     _check(pair, policy, bundle, learning)
     with contextlib.ExitStack() as stack:
         with ProgressLine() as progress:
             chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
-        cost_model = bundle
-        if pair is not None and (profile is not None or bundle is None):
-            cost_model = stack.enter_context(cost_model_file(build_cost_model(pair.profile, chosen)))
-        elif pair is None and bundle is None:
-            cost_model = stack.enter_context(generalist_folder(chosen))
         tau = _tau_rule(trained, chosen) if trained is not None else None
         note(f"decisions by {policy or _decider(bundle, controller)}; logs in {logs}")
-        served = bundle or (cost_model if policy or not controller else None)
-        daemon = None
-        if served is not None:
-            options = [
-                "--http",
-                "127.0.0.1:0",
-                "--max-drift",
-                str(max_drift),
-                *(["--learning", str(learning)] if learning is not None else []),
-            ]
-            daemon = stack.enter_context(served_bundle(served, logs, policy or ("" if bundle or pair is None else "generalist"), options))
-            controller = str(daemon.ready["address"])
+        options = ["--http", "127.0.0.1:0", "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
+        site = cost_model = daemon = None
+        if _releases_versions(chosen, policy, controller):
+            with ProgressLine() as progress:
+                site = stack.enter_context(temporary_site(chosen, trained, progress))
+            daemon = stack.enter_context(served_site(site, logs, options))
+        else:
+            cost_model = stack.enter_context(_cost_model(chosen, pair if profile is not None or bundle is None else None, bundle))
+            if bundle or policy or not controller:
+                own = policy or ("" if bundle or pair is None else "generalist")
+                daemon = stack.enter_context(served_bundle(bundle or cost_model, logs, own, options))
+        controller = str(daemon.ready["address"]) if daemon is not None else controller
         health = SystemHealth()
         front = stack.enter_context(contextlib.closing(HttpFront(pages, health, str(daemon.ready["http"]) if daemon is not None else "")))
         with ProgressLine() as progress:
             system = stack.enter_context(
-                published_system(chosen, path, progress, cost_model=cost_model, controller=controller, tau=tau, logs=logs)
+                published_system(
+                    chosen, path, progress, cost_model=cost_model, controller=controller, tau=tau, logs=logs, released=site is not None
+                )
             )
         note(*chosen.topology.emulation_notice())
         front.open("", chosen.models, state=path)
         health.system = system
+        stack.enter_context(attending_job(chosen, system, site, out, sends_workload=workload))
         _print_ready(system, path, logs, front.address)
         _run(system, path, daemon, health)
+
+
+def _cost_model(scenario: Scenario, pair: Pair | None, bundle: Path | None) -> contextlib.AbstractContextManager[Path]:
+    """The file or bundle with the device's cost model: that of the profile, else the bundle's, else the generalist's."""
+    from drlctl.envs.cost.model import build_cost_model
+    from drlctl.system.cluster import cost_model_file
+    from drlctl.workflows.generalist import generalist_folder
+
+    if pair is not None:
+        return cost_model_file(build_cost_model(pair.profile, scenario))
+    return contextlib.nullcontext(bundle) if bundle is not None else generalist_folder(scenario)
+
+
+def _releases_versions(scenario: Scenario, policy: str, controller: str) -> bool:
+    """Whether the versions of the scenario's job come into use.  If its job trains the model in vain, a note says why."""
+    from drlctl.workflows.jobs.beside_requests import obstacle_to_releases
+
+    if not scenario.trains_its_model:
+        return False
+    obstacle = "--policy" if policy else "--controller" if controller else obstacle_to_releases(scenario)
+    if obstacle:
+        note(f"the job trains {scenario.model}, but with {obstacle} the nodes keep its first version")
+    return not obstacle
 
 
 def _run(system: PublishedSystem, state: Path, daemon: Process | None, health: SystemHealth) -> None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.live.training_job import LiveJob, live_job
+from drlctl.envs.live.training_job import LiveJob, job_access, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TauSpec
@@ -22,7 +22,6 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import without_emulation
-from drlctl.runtime.training.access import access_for
 from drlctl.system.state import RunningState, check_unpublished, remove_state, start_s, write_state
 
 NODE_ENTRY = "drlctl.serving.node"
@@ -81,13 +80,14 @@ def published_system(
     controller: str = "",
     tau: TauSpec | None = None,
     logs: Path | None = None,
+    released: bool = False,
 ) -> Iterator[PublishedSystem]:
     """Run the scenario's nodes and publish them in the state file `path` while the `with` block runs.
 
     The device's fallback is the queue price if there is a cost model (file or bundle), and otherwise runs everything on the device.
     The scenario's job, if any, trains on the nodes, with tau by the rule `tau`; None: the first tau is the job's, and
     the controller decides the others.
-    `logs`: folder for the nodes' logs; None: temporary files.
+    `logs`: folder for the nodes' logs; None: temporary files.  `released` as in `launch_nodes`.
     Raises InvalidConfig if another system is published there, SystemFailure if a node does not start.
     """
     check_unpublished(path)
@@ -102,8 +102,9 @@ def published_system(
                 cost_model=str(cost_model or ""),
                 max_similarity=scenario.workload.max_similarity,
                 num_devices=scenario.num_devices,
-                training=msgspec.structs.replace(access_for([scenario.fit]), private=scenario.fit.data.private),
+                training=msgspec.structs.replace(job_access(scenario), private=scenario.fit.data.private),
                 logs=logs,
+                released=released,
             )
         )
         if (job := live_job(scenario, nodes)) is not None:

@@ -69,7 +69,7 @@ def job_line(report: JobReport) -> str:
         return "training job beside the requests: no round was finished"
     return (
         f"training job beside the requests: {report.num_rounds} rounds of {report.num_steps / report.num_rounds:.1f} local steps,"
-        f" test loss {report.initial_loss:.3f} to {report.final_loss:.3f}; its weights are not kept"
+        f" test loss {report.initial_loss:.3f} to {report.final_loss:.3f}"
     )
 
 

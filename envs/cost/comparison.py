@@ -68,8 +68,11 @@ class RequestComparer:
         tiers = zip(TIERS, map(Times, expected, measured), strict=True)
         return {"latency": whole, **{tier: times for tier, times in tiers if times.expected_s > 0}}
 
-    def cost(self, ended: Ended) -> float:
-        """The price of a request.  A running system has no labels, so an answer counts as wrong with the profile's error rate."""
+    def cost(self, ended: Ended, *, by_label: bool = False) -> float:
+        """The price of a request.  An answer counts as wrong with the profile's error rate.
+
+        `by_label`: the request's label says whether it is wrong, if it has one.
+        """
         outcome = Outcome(
             request_id=0,
             status=ended.status,
@@ -82,7 +85,8 @@ class RequestComparer:
         if (predictor := self._predictor(ended.decision)) is not None:
             model = predictor.cost_model
             path = _exit_path(predictor.cost_model, ended)
-            quantities = _Quantities(outcome, model.expected_error[path])
+            error = float(not ended.correct) if by_label and ended.correct is not None else model.expected_error[path]
+            quantities = _Quantities(outcome, error)
             quantities.leakage = model.leakage[path]
             quantities.memory_bytes = int(model.memory_bytes[path])
         return float(price(self.cost_model.objective, quantities))

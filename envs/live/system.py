@@ -20,7 +20,7 @@ import numpy as np
 
 from drlctl.envs.inputs import perturbed_picture
 from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
-from drlctl.envs.live.training_job import LiveJob, live_job
+from drlctl.envs.live.training_job import LiveJob, job_access, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
 from drlctl.envs.workload import BackgroundConfig, background_decision, background_work
@@ -46,7 +46,6 @@ from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.config import node_name
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.access import access_for
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -412,7 +411,7 @@ def launch_live(
         cost_model=cost_model,
         max_similarity=scenario.workload.max_similarity,
         num_devices=scenario.num_devices,
-        training=access_for([scenario.fit]),
+        training=job_access(scenario),
     )
     other_devices: list[LiveSystem] = []
     try:

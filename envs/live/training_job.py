@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
+import numpy as np
 
 from drlctl.envs.job_config import beside
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
+from drlctl.runtime.training.access import TrainingAccess, access_for
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.training.session import PREPARE_NODE_S, PREPARE_S, FitSession
 
@@ -23,9 +26,19 @@ POLL_S = 0.2
 class LiveJob:
     """A training job on running nodes.  A thread follows its progress.  Leaving the `with` block ends both."""
 
-    def __init__(self, job: FitJob, places: Mapping[str, AssignedRole], is_gone: Callable[[str], bool] = lambda _: False) -> None:
-        """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended."""
+    def __init__(
+        self,
+        job: FitJob,
+        places: Mapping[str, AssignedRole],
+        is_gone: Callable[[str], bool] = lambda _: False,
+        start: Sequence[np.ndarray] = (),
+    ) -> None:
+        """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended.  `start` as in FitSession."""
         self._job = msgspec.structs.replace(job, folder="")  # without a folder, no episode resumes the weights of another
+        self.config = self._job
+        """The job as the nodes got it at the last `begin`."""
+        self.start = start
+        """The first weights of a job with a model."""
         self.places = dict(places)
         """The role of each node."""
         self._is_gone = is_gone
@@ -50,6 +63,7 @@ class LiveJob:
         self._records = {}
         self._decided_tau = None
         job = msgspec.structs.replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
+        self.config = job
         self._thread = threading.Thread(target=self._watch, args=(job,), name="live-job", daemon=True)
         self._thread.start()
         patience_s = PREPARE_S + PREPARE_NODE_S * len(self.places)
@@ -87,6 +101,12 @@ class LiveJob:
                 initial_loss=self._initial_loss, final_loss=self._loss,
             )  # fmt: skip
 
+    def weights(self) -> tuple[np.ndarray, np.ndarray]:
+        """The server's latest weights float32 [P], and the frozen ones float32 [F].  Raises like `FitSession.weights`."""
+        with FitSession(self.config, self.places, self._is_gone) as session:
+            weights, frozen = session.weights()
+        return weights, frozen
+
     def decide(self, tau: int) -> None:
         """Set the tau of the next rounds, if the job's rule is "decided".  The job fails if the tau is invalid."""
         with self._changed:
@@ -121,7 +141,7 @@ class LiveJob:
 
     def _watch(self, job: FitJob) -> None:
         try:
-            with FitSession(job, self.places, self._is_gone) as session:
+            with FitSession(job, self.places, self._is_gone, start=self.start) as session:
                 try:
                     session.start(given_up=self._stopping.is_set)
                     self._poll(session)
@@ -163,8 +183,23 @@ class LiveJob:
 
 
 def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
-    """The scenario's training job on its running nodes, or None."""
+    """The scenario's training job on its running nodes, or None.  Raises like `job_of_model`."""
     if scenario.job is None:
         return None
-    job = beside(scenario.fit)
-    return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended)
+    job, start = _with_model(beside(scenario.fit))
+    return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start)
+
+
+def job_access(scenario: Scenario) -> TrainingAccess:
+    """The permissions that the scenario's nodes need for its training job.  Raises like `job_of_model`."""
+    return access_for([scenario.fit if scenario.job is None else _with_model(scenario.fit)[0]])
+
+
+def _with_model(job: FitJob) -> tuple[FitJob, Sequence[np.ndarray]]:
+    """The job with the network of its model, if it names one, and that model's weights."""
+    if not job.model:
+        return job, ()
+    with needs_extra("train", f"training {job.model}"):
+        from drlctl.runtime.training.model import job_of_model
+
+    return job_of_model(job)

@@ -75,14 +75,17 @@ class NewVersion(NamedTuple):
     folder: Path
 
 
-def build_version(name: str, weights: Path, classes: Sequence[str], progress: Progress | None = None) -> NewVersion:
+def build_version(
+    name: str, weights: Path, classes: Sequence[str], progress: Progress | None = None, *, cache: Path | None = None
+) -> NewVersion:
     """Build a version of a model from the result of a training job, with the preprocessing, variants and exits that the model has.
 
     `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.
+    `cache`: a folder for the new files, in place of that of the user's models.
     Raises InvalidModel for weights that do not fit, and like `find_spec`, `fitted_spec` and `ensure_model`.
     """
-    spec = fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors")), classes)
-    return NewVersion(spec, _ensure_in(models_dir(), spec, None, progress))
+    spec = fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes)
+    return NewVersion(spec, _ensure_in(models_dir(cache), spec, cache, progress))
 
 
 def find_model(name: str, cache: Path | None = None) -> Path | None:

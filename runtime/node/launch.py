@@ -275,6 +275,7 @@ def launch_nodes(
     preload: bool | None = None,
     training: TrainingAccess | None = None,
     logs: Path | None = None,
+    released: bool = False,
 ) -> RunningNodes:
     """Start cloud, edges and devices as processes that communicate over loopback TCP.
 
@@ -285,6 +286,7 @@ def launch_nodes(
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
     `logs` as in RunningNodes. If the topology predicts difficulty, the predictor of the first model is fitted unless it exists.
+    `released`: all nodes take their models from the releases of `controller`, in place of the folders.
     Raises SystemFailure if a node does not start, after stopping the others.
     """
     if topology.device.difficulty:
@@ -304,17 +306,21 @@ def launch_nodes(
             exit_with_parent=True,
         )
         for config in _with_neighbours(node_configs(device, num_devices)):
-            nodes.start(_fetching(config, nodes.directory) if topology.fetches(config.tier) else config, config.upstream)
+            store = str(nodes.directory / f"{config.name}-store")
+            if released:
+                nodes.start(msgspec.structs.replace(config, model_dirs=(), controller=controller, store_dir=store), config.upstream)
+            else:
+                nodes.start(_fetching(config, store) if topology.fetches(config.tier) else config, config.upstream)
     except BaseException:
         nodes.stop()
         raise
     return nodes
 
 
-def _fetching(config: NodeConfig, directory: Path) -> NodeConfig:
+def _fetching(config: NodeConfig, store: str) -> NodeConfig:
     """The configuration of a node without model folders, which fetches models into its own store."""
     models = tuple(load_manifest(Path(folder)).model for folder in config.model_dirs)
-    return msgspec.structs.replace(config, model_dirs=(), models=models, store_dir=str(directory / f"{config.name}-store"))
+    return msgspec.structs.replace(config, model_dirs=(), models=models, store_dir=store)
 
 
 def _with_neighbours(configs: list[NodeConfig]) -> list[NodeConfig]:

@@ -273,15 +273,16 @@ class Supervisor:
             origin = origins.get(ended.request_id)
             cost = candidate.cost(ended, origin) if candidate is not None and origin is not None else None
             cost = self._present.comparison.cost(ended) if cost is None else cost
-            self._metrics.cost.observe(cost)
+            shown_cost = cost if ended.correct is None else self._present.comparison.cost(ended, by_label=True)
+            self._metrics.cost.observe(shown_cost)
             if origin is None:
-                self.history.add(device.name, ended, cost)
+                self.history.add(device.name, ended, shown_cost)
                 continue
             self._metrics.decisions.count(ended.decided_by, origin.reason)
             deployed = self._find(origin.digest) if origin.digest else self._present
             is_for_policy = origin.observation.model == self._present.policy.model
             basis = DecisionBasis(deployed.loaded, deployed.watches[device_id].rule.cost_model) if deployed and is_for_policy else None
-            self.history.add(device.name, ended, cost, origin, basis)
+            self.history.add(device.name, ended, shown_cost, origin, basis)
             if candidate is not None:
                 candidate.count(device_id, device.name, ended, origin, cost, device.heard_at_s)
             if not is_for_policy or not self.loaded.cost_model.fits_version(origin.observation.version):

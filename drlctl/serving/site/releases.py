@@ -236,14 +236,21 @@ def site_key(site: Path) -> OwnKey:
 
 
 def publish(
-    site: Path, model_dirs: Sequence[Path], bundle: Bundle | None, way: Way = "trial", removed: Sequence[str] = ()
+    site: Path,
+    model_dirs: Sequence[Path],
+    bundle: Bundle | None,
+    way: Way = "trial",
+    removed: Sequence[str] = (),
+    *,
+    is_signed: bool = True,
 ) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
 
     It has the models in these folders, and those of the release in use that are not `removed`.  `bundle`: None to keep the policy.
+    Without `is_signed`, only a controller and nodes without keys take it.
     Raises InvalidConfig for a site without keys, UnknownModel, InvalidBundle if the policy fits no model, InvalidRelease, NotStored.
     """
-    key = site_key(site)
+    key = site_key(site) if is_signed else None
     folder = ReleaseFolder(site)
     with folder.writing():
         present = folder.read(number).release if (number := folder.present()) else None

@@ -10,6 +10,7 @@ import msgspec
 
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.live.system import LiveSystem
+from drlctl.envs.live.training_job import job_access
 from drlctl.envs.pairing import Pair, for_model, pair, stretch_notice
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario, max_attempts
@@ -35,7 +36,6 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.training.access import access_for
 from drlctl.system.cluster import NODE_ENTRY
 from drlctl.system.profiles import find_pair, new_profile_path
 from drlctl.workflows.profiles.job_profiling import profile_job_live
@@ -101,7 +101,7 @@ def started_nodes(scenario: Scenario) -> RunningNodes:
     """The scenario's nodes on this host, as a context manager.  Raises SystemFailure."""
     topology = scenario.topology.without_reuse()
     model_dirs = ensure_models(scenario.models)
-    access = access_for([scenario.fit])
+    access = job_access(scenario)
     return launch_nodes(topology, *model_dirs, entry=NODE_ENTRY, num_devices=scenario.num_devices, training=access)
 
 

@@ -44,9 +44,9 @@ def with_options(spec: ModelSpec, target: str, options: ModelOptions, default_na
     )
 
 
-def import_file(content: bytes, suffix: str) -> str:
-    """Keep a file beside the user's models, and return its path.  Its name is the SHA-256 of its content."""
-    path = models_dir() / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
+def import_file(content: bytes, suffix: str, cache: Path | None = None) -> str:
+    """Keep a file beside the user's models, or those in `cache`, and return its path.  Its name is the SHA-256 of its content."""
+    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, content)
     return str(path)

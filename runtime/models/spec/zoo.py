@@ -198,6 +198,13 @@ ZOO: dict[str, ModelSpec] = {
         exit_weights=(0.3, 1.0, 1.0),
         cuts=tuple(f"network.stages.{number}" for number in range(7)),
     ),
+    "digits-mlp": ModelSpec(  # untrained, because the scenario train-and-serve trains it
+        name="digits-mlp",
+        factory="drlctl.runtime.models.networks.compact:compact_mlp",
+        input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"),
+        variants=("fp32",),
+        dataset="digits",
+    ),
     "efficientnet-lite0": _untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
     "efficientnet-lite1": _untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
     "efficientnet-lite2": _untrained("efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2),

@@ -55,4 +55,4 @@ def test_the_bound_needs_the_compiled_simulator() -> None:
     """A scenario with a training job is refused."""
     _, profile = resolve("congested", None)
     with pytest.raises(InvalidConfig, match="training job"):
-        clairvoyant_actions(load_scenario("train-and-serve"), profile, [1])
+        clairvoyant_actions(load_scenario("rush-hours"), profile, [1])

@@ -1,0 +1,189 @@
+"""The results of the job of `drlctl up`: its weights are kept, and a job on the served model releases each better version.
+
+    round ends --> weights of the server --> more right on the job's held-back data? --> build --> release --> run folder
+
+The controller of such a system serves a site in a temporary folder, without keys, and the nodes take their models from its releases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.console.output import note
+from drlctl.envs.live.training_job import LiveJob
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.models.build import build_version, ensure_model, ensure_models
+from drlctl.runtime.models.building.measure import write_manifest
+from drlctl.runtime.progress import Progress
+from drlctl.serving.site.releases import Order, ReleaseFolder, publish
+from drlctl.system.cluster import PublishedSystem
+from drlctl.system.workload import labelled_workload
+from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.releasing import LOOK_S, end_of
+
+MODEL_NAME = "model"
+"""Of the folder in the run with the last version that was released."""
+PAUSE_S = 5.0
+"""Pause after each look at the job's weights, so that fast rounds do not keep a core busy with builds."""
+
+
+def obstacle_to_releases(scenario: Scenario) -> str:
+    """The setting with which nodes cannot take their models from releases; empty for none."""
+    if any(scenario.topology.tier(tier).model_memory_bytes is not None for tier in TIERS):
+        return "model_memory_bytes"
+    if scenario.topology.distribute:
+        return "topology.distribute"
+    return "techniques.difficulty" if scenario.techniques.difficulty else ""
+
+
+@contextlib.contextmanager
+def temporary_site(scenario: Scenario, trained: Bundle | None, progress: Progress) -> Iterator[Path]:
+    """A site whose first release has the scenario's models, and this policy or the generalist.  Raises like `publish`.
+
+    The policy stays for all versions, because they have the same stages and times.  It keeps the error rates of the first one.
+    """
+    model_dirs = ensure_models(scenario.models, progress)
+    bundle = trained or generalist_bundle(model_dirs[0], scenario)
+    for_all_versions = bundle.fitted(replace(bundle.manifest.cost_model, model_version=""))
+    with tempfile.TemporaryDirectory(prefix="drlctl-") as site:
+        publish(Path(site), model_dirs, for_all_versions, is_signed=False)
+        yield Path(site)
+
+
+@contextlib.contextmanager
+def attending_job(scenario: Scenario, system: PublishedSystem, site: Path | None, root: Path, *, sends_workload: bool) -> Iterator[None]:
+    """Keep the weights of the system's job, if it has one, in a new run folder below `root`.
+
+    `site`: the one to which better versions are released.  `sends_workload`: send requests with labels if the job trains their model.
+    """
+    with contextlib.ExitStack() as stack:
+        if (job := system.job) is not None:
+            run = create_run(root, scenario, seeds=[job.config.seed])
+            stack.enter_context(_keeping_last_weights(job, run) if site is None else VersionReleaser(job, site, run))
+        if sends_workload and scenario.trains_its_model:
+            stack.enter_context(labelled_workload(scenario, system.nodes.device_address))
+        yield
+
+
+@contextlib.contextmanager
+def _keeping_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
+    yield
+    from drlctl.runtime.training.model import save_result  # imports torch
+
+    try:
+        save_result(job.config, *job.weights(), path=run.weights)
+    except DrlctlError as exc:
+        note(f"the job's weights are not kept: {exc}")
+    else:
+        note(f"weights: {run.weights}")
+
+
+class VersionReleaser:
+    """A thread releases each version of the job's model that is better than the served one, while the `with` block runs.
+
+    The run's folder has the weights and the model of the last release.  A release has no trial, which would take longer than many rounds.
+    """
+
+    def __init__(self, job: LiveJob, site: Path, run: RunFolder) -> None:
+        """Raises InvalidDataset and UnknownModel."""
+        from drlctl.runtime.training.data.job import load_job_data
+
+        self._job = job
+        self._site = site
+        self._run = run
+        self._first = load_manifest(ensure_model(job.config.model))
+        self._held_back = load_job_data(job.config.data, job.config.facts).test
+        self._accuracy = self._accuracy_of(*job.start)
+        """Of the version in use."""
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._follow_job, name="versions", daemon=True)
+
+    def __enter__(self) -> VersionReleaser:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._stopping.set()
+        self._thread.join()
+        if self._run.weights.exists():
+            note(f"weights: {self._run.weights}", f"model:   {self._run.path / MODEL_NAME}")
+        else:
+            note("no version was better than the first, so there are no weights to keep")
+
+    def _follow_job(self) -> None:
+        seen_rounds = 0
+        while not self._stopping.wait(LOOK_S) and not self._job.failure:
+            if (num_rounds := self._job.report.num_rounds) == seen_rounds:
+                continue
+            seen_rounds = num_rounds
+            try:
+                self._release_if_better(num_rounds)
+            except (DrlctlError, OSError) as exc:
+                note(f"the weights of round {num_rounds} are not released: {exc}")
+            self._stopping.wait(PAUSE_S)
+
+    def _release_if_better(self, num_rounds: int) -> None:
+        from drlctl.runtime.training.model import save_result  # imports torch
+
+        config = self._job.config
+        weights, frozen = self._job.weights()
+        accuracy = self._accuracy_of(weights, frozen)
+        if accuracy <= self._accuracy:
+            return
+        with tempfile.TemporaryDirectory(prefix=".version-", dir=self._run.path) as name:
+            file = Path(name) / self._run.weights.name
+            save_result(config, weights, frozen, file)
+            built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
+            write_manifest(with_times_of(self._first, load_manifest(built)), built)
+            _, order = publish(self._site, [built], None, "direct", is_signed=False)
+            self._await(order)
+            shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
+            built.rename(self._run.path / MODEL_NAME)
+            file.replace(self._run.weights)
+        note(f"release {order.number}, after round {num_rounds}: {accuracy:.1%} right on the held-back data, was {self._accuracy:.1%}")
+        self._accuracy = accuracy
+
+    def _accuracy_of(self, weights: np.ndarray, frozen: np.ndarray) -> float:
+        from drlctl.runtime.training.common.network import evaluate_network, load_weights, make_job_network  # these import torch
+
+        network = make_job_network(self._job.config)
+        load_weights(network, weights, frozen)
+        return evaluate_network(network, self._held_back)[0]
+
+    def _await(self, order: Order) -> None:
+        """Wait until the release is in use.  Raises InvalidRelease if it is withdrawn, and PeerLost if the system stops first."""
+        releases = ReleaseFolder(self._site)
+        while (end := end_of(order, releases.state(), is_patient=False)) is None:
+            if self._stopping.wait(LOOK_S):
+                raise PeerLost("the system is stopping")
+        if end.result == "withdrawn":
+            raise InvalidRelease(end.reason)
+
+
+def with_times_of(first: Manifest, later: Manifest) -> Manifest:
+    """A later version with the reference times of the first, if both have the same stages.
+
+    Emulated tiers multiply these times.  Measured again on a host that is busy with the nodes, they would slow those tiers down.
+    """
+    if later.exit_ends != first.exit_ends or not later.variants.keys() <= first.variants.keys():
+        return later
+    variants = {
+        name: replace(
+            info, stage_reference_s=first.variants[name].stage_reference_s, head_reference_s=first.variants[name].head_reference_s
+        )
+        for name, info in later.variants.items()
+    }
+    return replace(later, variants=variants, pictures=first.pictures)
