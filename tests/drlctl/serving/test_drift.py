@@ -41,6 +41,7 @@ def test_the_cost_of_a_request_uses_the_expected_error() -> None:
     ended, model = replace(supervised()[1].run(0.25)[0], latency_s=0.05, energy_joules=0.1), true_model()
     error = model.expected_error[model.find(ended.decision)]
     assert RequestComparer(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
+    assert RequestComparer(model).cost(replace(ended, correct=False), by_label=True) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2)
     assert RequestComparer(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
 
 

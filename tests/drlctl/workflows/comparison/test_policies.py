@@ -25,7 +25,7 @@ from drlctl.workflows.profiles.job_profiling import mean_transfer_s
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import make_profile, make_scenario
 
-BESIDE, ALONE = load_scenario("train-and-serve"), load_scenario("congested")
+BESIDE, ALONE = load_scenario("train-and-serve").of_model("digits-cnn"), load_scenario("congested")
 PROFILE = make_profile(make_scenario())
 FIXED = tau_rules((), BESIDE, PROFILE)
 KNOWN = [*HEURISTICS, "learned"]
