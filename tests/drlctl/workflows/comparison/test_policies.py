@@ -70,8 +70,8 @@ def test_a_bundle_sets_the_initial_tau() -> None:
     bundle = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), job=traits))
     assert learned_rule(bundle, BESIDE) == decided_tau(BESIDE.fit, 50)
     assert learned_rule(bundle, ALONE) is learned_rule(make_bundle(), BESIDE) is None
-    fewer = msgspec.structs.replace(BESIDE, job=msgspec.structs.replace(BESIDE.job, taus=(1, 20)))
-    with pytest.raises(InvalidBundle, match="this scenario needs tau among 1, 20"):
+    fewer = msgspec.structs.replace(BESIDE, job=msgspec.structs.replace(BESIDE.job, taus=(1, 10)))
+    with pytest.raises(InvalidBundle, match="this scenario needs tau among 1, 10"):
         learned_rule(bundle, fewer)
 
 
