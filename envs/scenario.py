@@ -169,6 +169,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
 
     @property
+    def trains_its_model(self) -> bool:
+        """Whether a job beside the requests trains the model that answers them."""
+        return self.job is not None and self.fit.model == self.model
+
+    @property
     def models(self) -> tuple[str, ...]:
         """All models that the nodes serve, beginning with the workload's."""
         return (self.model, *self.other_models)
