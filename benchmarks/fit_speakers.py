@@ -11,6 +11,7 @@ namespace.  Memory is the peak of the sum of all processes' PSS.  Plain PyTorch 
 from __future__ import annotations
 
 import argparse
+import compileall
 import json
 import os
 import shutil
@@ -27,6 +28,7 @@ from typing import NamedTuple
 
 import psutil
 
+import drlctl
 from benchmarks.network import become_device
 
 HERE = Path(__file__).parent
@@ -133,7 +135,9 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     work = Path(tempfile.mkdtemp(prefix="drlctl-speakers-"))
     print(f"data, runs and log: {work}")
-    os.environ |= {"DRLCTL_MODELS": str(work / "models"), "DRLCTL_CACHE": str(work / "cache")}
+    os.environ |= {"DRLCTL_MODELS": str(work / "models"), "DRLCTL_CACHE": str(work / "cache"), "FLWR_TELEMETRY_ENABLED": "0"}
+    for folder in Path(drlctl.__file__).parent.iterdir():  # as pip has done for Flower
+        compileall.compile_dir(folder, quiet=2) if folder.is_dir() else compileall.compile_file(folder, quiet=2)
     shutil.copy(HERE / "speech_network.py", work)
     (work / "digits.txt").write_text("\n".join("0123456789"))
     speakers = arrange(given.recordings, work)

@@ -3,11 +3,13 @@
     flower_job.py first SEED FILE | server CLIENTS ROUNDS FIRST LAST | client FOLDER SEED | judge FILE FOLDER...
 
 It uses `start_server` and `start_client`, whose processes stay and keep their data.  The server imports no torch.
+A client has one thread and takes its examples in the same order as in drlctl, so that chance does not decide which system is more accurate.
 """
 
 from __future__ import annotations
 
 import importlib
+import itertools
 import sys
 from pathlib import Path
 from typing import Any
@@ -60,7 +62,9 @@ def client(folder: str, seed: str) -> None:
     from torch.nn.functional import cross_entropy
 
     flwr = importlib.import_module("flwr")
-    network = make_network(int(seed))
+    torch.set_num_threads(1)
+    network = make_network()
+    epochs = itertools.count()
     names = sorted(network.state_dict())
     (sounds, labels), held_back = (read(Path(folder) / part) for part in ("train", "test"))
 
@@ -70,7 +74,8 @@ def client(folder: str, seed: str) -> None:
     def fit(_self: object, arrays: list[np.ndarray], _config: object) -> tuple[list[np.ndarray], int, dict[str, float]]:
         load(arrays)
         optimiser = torch.optim.AdamW(network.train().parameters(), lr=1e-3, weight_decay=0.0, fused=True)
-        for batch in torch.split(torch.randperm(len(labels)), BATCH)[: len(labels) // BATCH]:
+        order = np.random.default_rng([int(seed), next(epochs)]).permutation(len(labels))
+        for batch in torch.split(torch.from_numpy(order), BATCH)[: len(labels) // BATCH]:
             optimiser.zero_grad()
             torch.autograd.backward(cross_entropy(network(sounds[batch]), labels[batch]))
             optimiser.step()

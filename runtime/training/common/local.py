@@ -29,6 +29,7 @@ from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
+from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.common.tasks import GRADIENT, ONE_CORE, STEP, Hardware
 
 # ----------------------------------------------------------------
@@ -37,35 +38,20 @@ from drlctl.runtime.training.common.tasks import GRADIENT, ONE_CORE, STEP, Hardw
 _STEPS = "num_steps"
 _WEIGHTS = "weights."
 _VELOCITY = "velocity."
-_BUFFER = "momentum_buffer"
 
 
-def make_optimiser(network: nn.Module, spec: LocalSpec) -> torch.optim.Optimizer:
-    """The job's optimiser for the trainable parameters."""
-    parameters = flat.trainable(network)
-    if spec.optimiser == "adamw":
-        return torch.optim.AdamW(parameters, lr=spec.learning_rate, weight_decay=spec.weight_decay, fused=True)
-    return torch.optim.SGD(parameters, lr=spec.learning_rate, momentum=spec.momentum, weight_decay=spec.weight_decay)
-
-
-def begin_round(optimiser: torch.optim.Optimizer) -> None:
-    """Forget the moments of AdamW. SGD keeps its velocity."""
-    if isinstance(optimiser, torch.optim.AdamW):
-        optimiser.state.clear()
-
-
-def save_training(network: nn.Module, optimiser: torch.optim.Optimizer, num_steps: int) -> bytes:
+def save_training(network: nn.Module, optimiser: Optimiser, num_steps: int) -> bytes:
     """Checkpoint of all weights and buffers, the velocities, and the number of steps."""
     tensors = {_STEPS: torch.tensor(num_steps)}
     tensors |= {_WEIGHTS + name: tensor.detach().clone().contiguous() for name, tensor in network.state_dict().items()}
     for name, parameter in network.named_parameters():
-        velocity = optimiser.state.get(parameter, {}).get(_BUFFER)
+        velocity = optimiser.velocities.get(parameter)
         if velocity is not None:
             tensors[_VELOCITY + name] = velocity.clone().contiguous()
     return save(tensors)
 
 
-def load_training(data: bytes, network: nn.Module, optimiser: torch.optim.Optimizer) -> int:
+def load_training(data: bytes, network: nn.Module, optimiser: Optimiser) -> int:
     """Restore network and optimiser, and return the number of steps. Raises InvalidCheckpoint, with both unchanged."""
     try:
         tensors = load(data)
@@ -78,9 +64,7 @@ def load_training(data: bytes, network: nn.Module, optimiser: torch.optim.Optimi
     if num_steps < 0 or _shapes(weights) != _shapes(network.state_dict()) or not _shapes(velocities).items() <= _shapes(parameters).items():
         raise InvalidCheckpoint("the training state belongs to another network; load it into that network, or start without it")
     network.load_state_dict(weights)
-    optimiser.state.clear()
-    for name, velocity in velocities.items():
-        optimiser.state[parameters[name]] = {_BUFFER: velocity.to(parameters[name].device)}
+    optimiser.velocities = {parameters[name]: velocity.to(parameters[name].device) for name, velocity in velocities.items()}
     return num_steps
 
 
@@ -143,7 +127,7 @@ class LocalTrainer:
         self._hardware = hardware
         self._inputs = examples.array[:, 0]
         self._labels = examples.labels
-        self._optimiser = make_optimiser(network, spec)
+        self._optimiser = Optimiser(network, spec)
         self._num_steps = 0
 
     @property
@@ -166,7 +150,7 @@ class LocalTrainer:
             raise InvalidConfig(f"local training needs num_steps >= 1, got {num_steps}")
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
-        begin_round(self._optimiser)
+        self._optimiser.forget_round()  # the last one may have been cancelled
         anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)] if self._spec.proximal else []
         losses = []
         statistics = None
@@ -176,7 +160,7 @@ class LocalTrainer:
                 statistics = self._statistics(own, weights, losses[0])
             self._step(anchors)
             after(STEP)
-        self._optimiser.zero_grad()  # frees the memory
+        self._optimiser.forget_round()
         update = flat.to_vector(self._network)
         update -= weights
         return LocalResult(

@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.training.common.optimiser import Optimiser
 
 Tensors = tuple[np.ndarray, ...]
 """The tensors at a cut: float32 arrays [N, ...], more than one if a skip connection crosses it."""
@@ -26,7 +27,7 @@ Tensors = tuple[np.ndarray, ...]
 class Party:
     """A module and its optimiser. The module takes tensors, and returns a tensor or a tuple of tensors."""
 
-    def __init__(self, module: nn.Module, optimiser: torch.optim.Optimizer) -> None:
+    def __init__(self, module: nn.Module, optimiser: Optimiser) -> None:
         self._module = module
         self._optimiser = optimiser
         self._inputs: tuple[torch.Tensor, ...] = ()
@@ -55,7 +56,7 @@ class Party:
         if pairs:
             torch.autograd.backward([output for output, _ in pairs], [gradient for _, gradient in pairs])
         self._optimiser.step()
-        self._module.zero_grad()
+        self._optimiser.zero_grad()
         inputs = self._inputs
         self._inputs = self._outputs = ()
         return tuple(np.zeros(tuple(each.shape), np.float32) if each.grad is None else each.grad.numpy() for each in inputs)

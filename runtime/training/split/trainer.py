@@ -20,9 +20,10 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.local import begin_round, load_training, make_optimiser, save_training, spec_of_client
+from drlctl.runtime.training.common.local import load_training, save_training, spec_of_client
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
 from drlctl.runtime.training.common.network import make_job_network, take_examples
+from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
@@ -40,7 +41,7 @@ class SplitHalf:
         self._module = module
         self._seed = spec.seed
         self._path = path
-        self._optimiser = make_optimiser(module, spec)
+        self._optimiser = Optimiser(module, spec)
         self._party = Party(module, self._optimiser)
         self.num_steps = 0
         self._round = -1
@@ -55,7 +56,7 @@ class SplitHalf:
         self._before = save_training(self._module, self._optimiser, self.num_steps)
         self._round = number
         flat.from_vector(self._module, weights)
-        begin_round(self._optimiser)
+        self._optimiser.forget_round()
         set_training_mode(self._module)
 
     def forward(self, inputs: Tensors) -> Tensors:

@@ -11,6 +11,8 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.errors import InvalidDecision, InvalidModel, InvalidTensor
+from drlctl.runtime.messages import LocalSpec
+from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.split.model import split_model
 from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
 
@@ -123,5 +125,5 @@ def test_what_does_not_fit_is_refused() -> None:
 
 
 def party_of(module: nn.Module) -> Party:
-    """With momentum. The optimiser of a module without weights gets one that nothing uses."""
-    return Party(module, torch.optim.SGD(list(module.parameters()) or [nn.Parameter(torch.zeros(1))], lr=0.1, momentum=0.9))
+    """With momentum."""
+    return Party(module, Optimiser(module, LocalSpec(learning_rate=0.1, momentum=0.9)))
