@@ -5,7 +5,8 @@
 RECORDINGS has the files DIGIT_SPEAKER_INDEX.wav of the Free Spoken Digit Dataset.  Each speaker holds back the indices 0 to 4, its test
 set.  PYTHON has flwr, torch and scipy.  Both systems start from the same weights, and take one epoch of AdamW per round.
 Time is from the start of the first process to the file with the weights.  Bytes are those of the loopback interface of a network
-namespace.  Memory is the peak of the sum of all processes' PSS.  Plain PyTorch measures the accuracy of both results.
+namespace.  Memory is the peak of the sum of all processes' PSS.  CPU time is that of all processes; a busy host changes it less than the
+time.  Plain PyTorch measures the accuracy of both results.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ Start = Callable[..., subprocess.Popen[bytes]]
 
 class Cost(NamedTuple):
     seconds: float
+    cpu_s: float
     sent_bytes: int
     memory_bytes: int
 
@@ -79,13 +81,16 @@ def finish(process: subprocess.Popen[bytes]) -> str:
 def measure(run: Callable[[Start], None], result: Path, work: Path) -> Cost:
     """The cost of a run until it has written `result`."""
     peak_bytes = sent_bytes = 0
+    cpu_s: dict[int, float] = {}
     ended = threading.Event()
 
     def watch() -> None:
         nonlocal peak_bytes, sent_bytes
         while not result.exists() and not ended.wait(SAMPLE_S):
             with suppress(psutil.NoSuchProcess):  # the next sample counts
-                peak_bytes = max(peak_bytes, sum(one.memory_full_info().pss for one in psutil.Process().children(recursive=True)))
+                children = psutil.Process().children(recursive=True)
+                cpu_s.update({one.pid: sum(one.cpu_times()[:2]) for one in children})
+                peak_bytes = max(peak_bytes, sum(one.memory_full_info().pss for one in children))
         sent_bytes = psutil.net_io_counters(pernic=True)["lo"].bytes_sent - before_bytes
 
     before_bytes = psutil.net_io_counters(pernic=True)["lo"].bytes_sent
@@ -98,7 +103,7 @@ def measure(run: Callable[[Start], None], result: Path, work: Path) -> Cost:
     finally:
         ended.set()
         watcher.join()
-    return Cost(result.stat().st_mtime - began_s, sent_bytes, peak_bytes)
+    return Cost(result.stat().st_mtime - began_s, sum(cpu_s.values()), sent_bytes, peak_bytes)
 
 
 def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
@@ -157,11 +162,14 @@ def main() -> None:
         for name, (run, result) in systems.items():
             cost = measure(run, result, work)
             accuracy = float(plain(sys.executable, HERE / "flower_job.py", "judge", result, *speakers))
-            rows.append(
-                f"| {name} | {seed} | {accuracy:.1%} | {cost.seconds:.0f} | {cost.sent_bytes / 1e6:.0f} | {cost.memory_bytes / 1e6:.0f} |"
-            )
+            figures = (cost.seconds, cost.cpu_s, cost.sent_bytes / 1e6, cost.memory_bytes / 1e6)
+            rows.append(f"| {name} | {seed} | {accuracy:.1%} | {' | '.join(f'{figure:.0f}' for figure in figures)} |")
             print(rows[-1])
-    print("\n| system | seed | accuracy | seconds | MB sent | MB of memory |\n|---|---|---|---|---|---|", *sorted(rows), sep="\n")
+    print(
+        "\n| system | seed | accuracy | seconds | CPU seconds | MB sent | MB of memory |\n|---|---|---|---|---|---|---|",
+        *sorted(rows),
+        sep="\n",
+    )
 
 
 if __name__ == "__main__":

@@ -48,8 +48,11 @@ def _import_file(path: Path) -> ModuleType:
     return module
 
 
-def import_from_here() -> None:
-    """Make factories in the current folder importable, as `python -m` does; an installed command does not."""
+def import_from_here(*, last: bool = False) -> None:
+    """Make factories in the current folder importable, as `python -m` does; an installed command does not.
+
+    `last`: behind all other folders, so that no file here replaces an installed module.
+    """
     here = str(Path.cwd())
     if here not in sys.path:
-        sys.path.insert(0, here)
+        sys.path.insert(len(sys.path) if last else 0, here)

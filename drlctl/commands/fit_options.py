@@ -140,6 +140,8 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
 def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
     if unused := sorted(set(_keys(settings)) - set(keys_below(settings, USED_KEYS))):
         raise typer.BadParameter(f"a training job uses [fit] and [topology]; leave out {', '.join(unused)}", param_hint="--set")
+    if job.model:
+        refuse_beside("--model", "the job trains the model's network", keys_below(settings, ("fit.network",)))
     for key in keys_below(settings, _NEEDS):
         needed, has_it = _NEEDS[key]
         if not has_it(job):

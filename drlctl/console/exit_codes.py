@@ -16,6 +16,7 @@ from drlctl.runtime.errors import (
     InvalidModel,
     MissingExtra,
     PeerLost,
+    RoundFailed,
     SystemFailure,
     UnknownModel,
 )
@@ -63,7 +64,7 @@ def report(exc: BaseException) -> int:
     message = printable_block(str(exc))
     if isinstance(exc, DrlctlError):
         hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")
-        has_fix = UPGRADE in message or (isinstance(exc, PeerLost) and "`drlctl " in message)
+        has_fix = UPGRADE in message or isinstance(exc, RoundFailed) or (isinstance(exc, PeerLost) and "`drlctl " in message)
         return _print_error(f"error: {message}{'' if has_fix else hint}", exc.exit_code)
     if isinstance(exc, OSError):
         return _print_error(f"error: {message}", FAILURE)

@@ -49,6 +49,8 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """These and the running statistics, which every round sends (runtime/training/common/flat.py)."""
     num_frozen: Count = 0
     """The other values, which a client gets once."""
+    probe: tuple[float, ...] = ()
+    """What the network answers with made-up weights, by which a node checks its code (runtime/training/common/probe.py). Empty: unknown."""
 
 
 class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -68,7 +68,7 @@ def _check_own_data(job: FitJob) -> None:
     if job.architecture in NO_OWN_DATA:
         raise ValueError(
             f"{job.architecture!r} cannot train on the clients' own data because {NO_OWN_DATA[job.architecture]}: use `federated` or "
-            "`hierarchical`, or try it on this host with --data FOLDER"
+            "`hierarchical`, or try it on this host with --clients N --data FOLDER"
         )
     if not job.model:
         raise ValueError("a job on the clients' own data needs a model, which fixes the classes and the preprocessing: give --model")
@@ -328,6 +328,8 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Seed of the first weights, and of the clients drawn for each round."""
     folder: str = ""
     """Folder for the state of the job, below each node's state folder. `drlctl fit` sets it. Default: a restart begins anew."""
+    max_claim: Count = 3
+    """Largest weight of a client in the average, relative to the others' median, because it may lie about its examples. 0: no limit."""
 
     def __post_init__(self) -> None:
         if not 0 < len(self.name) <= MAX_NAME_CHARS or "/" in self.name or self.name.startswith("."):

@@ -23,6 +23,7 @@ import msgspec
 import psutil
 
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
@@ -344,6 +345,8 @@ def run_node(
     `on_ready` gets its address, a view of the names of its models, and its link for other threads, before that line.
     """
     require_posix()
+    if config.training.networks:
+        import_from_here(last=True)
     with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node.stop):
         if on_ready is not None:
             on_ready(node.address, node.machine.node.models.versions.keys(), node.local)

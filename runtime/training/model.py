@@ -29,6 +29,7 @@ from drlctl.runtime.models.added.spec import HUB_FACTORY
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.learn.export import KeywordInputs, name_tensors
+from drlctl.runtime.models.learn.train import objective, set_training_mode
 from drlctl.runtime.models.learn.trained_network import own_network, trained_network
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
@@ -37,7 +38,9 @@ from drlctl.runtime.models.spec.identity import weights_key
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.minibatches import step_randomness
 from drlctl.runtime.training.common.network import layout_of, load_weights, make_job_network, return_logits, take_examples
+from drlctl.runtime.training.common.probe import probe_network
 from drlctl.runtime.training.transfer.transferred import Transferred
 
 
@@ -69,18 +72,24 @@ def job_of_model(job: FitJob) -> ModelJob:
     if len(set(classes)) < len(classes):
         raise InvalidModel(f"several classes of {spec.name} have the same name; give the job's classes with --classes")
     job = _changed(job, network=_network_spec(spec), data=replace(job.data, classes=classes), facts=facts)
-    network = make_job_network(job)
-    _copy_weights(served, network, facts.heads, known, job)
+    network = _with_weights(job, served, known)
     if _logits(network, example).shape != (1, len(classes)):
         raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
-    if classes == known and not torch.allclose(_logits(network, example), logits, rtol=1e-3, atol=1e-4):
-        raise InvalidModel(f"{job.network.factory} with the weights of {spec.name} gives other answers; it has state that is not saved")
+    numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))  # the model may have a name twice
+    with_own_head = network if classes == known else _with_weights(replace(job, data=numbered), served, numbered.classes)
+    if not torch.allclose(_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
+        raise InvalidModel(
+            f"{job.network.factory} gives other answers than {spec.name} with the same weights. Nodes get only its saved floats,"
+            " so the factory must always create the same other values"
+        )
     weights = flat.to_vector(network)
     frozen = flat.joined(flat.frozen(network)).astype(np.float32, copy=False)
     sizes = {"num_trained": flat.num_trainable(network), "num_parameters": weights.size, "num_frozen": frozen.size}
     if not sizes["num_trained"]:
         raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
-    return ModelJob(_changed(job, facts=replace(facts, layout=layout_of(network), **sizes)), (weights, frozen))
+    _check_step(network, example, spec.name)
+    facts = replace(facts, layout=layout_of(network), probe=probe_network(network, facts.input), **sizes)
+    return ModelJob(_changed(job, facts=facts), (weights, frozen))
 
 
 def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:
@@ -190,12 +199,25 @@ def _logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
     return logits
 
 
-def _copy_weights(served: nn.Module, network: nn.Module, heads: Sequence[str], known: Sequence[str], job: FitJob) -> None:
-    """Copy all weights. In the heads, a class that the model does not know starts from random ones."""
-    state = served.state_dict()
+def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
+    """Raise InvalidModel for a network that answers, but has no gradient or fails in training mode."""
+    set_training_mode(network)
+    try:
+        with step_randomness(0, 0):
+            torch.autograd.backward(objective(network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)))
+    except Exception as exc:  # a user's network may raise anything
+        raise InvalidModel(f"{name} fails in a training step: {type(exc).__name__}: {exc}") from exc
+
+
+def _with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
+    """The job's network as a node has it, with the floats of `served`. In the heads, a class that is not `known` has random weights."""
+    assert job.facts is not None
+    network = make_job_network(job)
+    own = network.state_dict()
+    state = {name: tensor if tensor.is_floating_point() else own.get(name, tensor) for name, tensor in served.state_dict().items()}
     classes = job.data.classes
     same = [(place, known.index(name)) for place, name in enumerate(classes) if name in known]
-    for head in heads:
+    for head in job.facts.heads:
         layer = network.get_submodule(head)
         if len(same) < len(classes):
             with torch.random.fork_rng(devices=[]):
@@ -209,3 +231,4 @@ def _copy_weights(served: nn.Module, network: nn.Module, heads: Sequence[str], k
         network.load_state_dict(state)
     except RuntimeError as exc:
         raise InvalidModel(f"nodes cannot build this network from its configuration: {exc}; add it with a factory of your own") from exc
+    return network

@@ -22,6 +22,7 @@ import numpy as np
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidModel
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
+from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
@@ -171,6 +172,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
         if task.job.data.is_own and task.role != "client":
             return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task, self._after_step), ""
+        import_for_good("torch")
         trainers = importlib.import_module("drlctl.runtime.training.trainers")
         if task.job.transfer is not None or task.job.data.is_own:  # the server may train a base first, and a client reads all its files
             _lower_priority()  # not earlier: loading torch holds the interpreter's lock, so requests wait until it is done

@@ -12,6 +12,7 @@ from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
 from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.training.aggregation import find_aggregator
@@ -28,6 +29,7 @@ def completed(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """
     require("train")
     if job.model:
+        import_for_good("torch")
         from drlctl.runtime.training.model import job_of_model  # imports torch
 
         job, start = job_of_model(job)

@@ -156,6 +156,8 @@ def _read_jobs(folder: RunFolder) -> tuple[FitJob, ...]:
 def _start_again(jobs: Sequence[FitJob]) -> tuple[np.ndarray, ...]:
     """The first weights of a run's model.  Raises InvalidInput if this host's model of that name is not the one with which it began."""
     again, start = completed(jobs[0])
+    if again.facts is not None and jobs[0].facts is not None:  # nodes compare the probe, with a tolerance for other processors
+        again = msgspec.structs.replace(again, facts=msgspec.structs.replace(again.facts, probe=jobs[0].facts.probe))
     if msgspec.json.encode([again]) != msgspec.json.encode(jobs):
         raise InvalidInput(f"the model {again.model!r} has changed since this run began; start a new run")
     return start

@@ -13,6 +13,7 @@ from drlctl.experiments.output.report import Grid
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import FitJob, FitReady, RoundRecord
 from drlctl.runtime.progress import Progress
+from drlctl.runtime.training.aggregation.update import credible_examples
 from drlctl.runtime.training.federated.sampling import num_drawn
 from drlctl.runtime.training.session import EnrolledClient, FitSession
 from drlctl.workflows.jobs.machines import Machines, roles_of
@@ -88,6 +89,13 @@ def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
             f"no client trains on {len(lacking)} of the {len(is_held)} classes, such as {lacking[0]!r}, so the network learns not to answer"
             " with them; --classes names the job's classes"
         )
+    claims = {client.name: client.ready.num_examples for client in clients if client.ready is not None}
+    lines += [
+        f"{name} counts in the average as if it had {count} examples, {job.max_claim} times the median of the others; if you trust the"
+        " clients' numbers, give --set fit.max_claim=0"
+        for name, count in credible_examples(claims, job.max_claim).items()
+        if count < claims[name]
+    ]
     if not any(one.num_held_back for one in ready):
         lines.append("no client holds an example back, so the accuracy stays unknown")
     return lines

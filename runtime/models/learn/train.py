@@ -121,7 +121,7 @@ def objective(
     """
     output = network(batch, *features)
     losses = _losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
-    return losses @ _weights(exit_weights, len(losses))
+    return losses @ _weights(exit_weights, len(losses)).to(losses.device)
 
 
 def set_training_mode(network: nn.Module) -> None:

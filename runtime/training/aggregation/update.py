@@ -37,23 +37,19 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
 
 
-MAX_CLAIM = 3
-"""Most examples of a client that count, relative to the median of the other clients. drlctl's own partitions have parts of equal size."""
+def credible_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
+    """Client -> the number of examples that counts as its weight, because a client may claim any number. `max_claim` as in FitJob.
 
-
-def credible_examples(claims: Mapping[str, int]) -> dict[str, int]:
-    """Client -> the number of examples that counts as its weight, because a client may claim any number.
-
-    With K clients, the share of one is at most MAX_CLAIM / (MAX_CLAIM + K - 1) if the others have equal numbers.
+    With K clients, the share of one is at most max_claim / (max_claim + K - 1) if the others have equal numbers.
     """
-    if len(claims) < 2:
+    if len(claims) < 2 or not max_claim:
         return dict(claims)
     in_order = sorted(claims.values())
     credible = {}
     for name, claim in claims.items():
         others = in_order.copy()
         others.remove(claim)
-        credible[name] = min(claim, MAX_CLAIM * others[(len(others) - 1) // 2])
+        credible[name] = min(claim, max_claim * others[(len(others) - 1) // 2])
     return credible
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import NamedTuple
 
 import msgspec
@@ -148,6 +147,7 @@ class LocalTrainer:
         """
         if num_steps < 1:
             raise InvalidConfig(f"local training needs num_steps >= 1, got {num_steps}")
+        set_training_mode(self._network)
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
         self._optimiser.forget_round()  # the last one may have been cancelled
@@ -174,6 +174,7 @@ class LocalTrainer:
     def time_step(self) -> float:
         """Seconds that a forward and backward pass take. Leaves the network and the order of examples unchanged."""
         before = {name: tensor.clone() for name, tensor in self._network.state_dict().items()}  # running statistics move
+        set_training_mode(self._network)
         began_s = time.perf_counter()
         self._backward()
         took_s = time.perf_counter() - began_s
@@ -210,8 +211,7 @@ class LocalTrainer:
         index = minibatch(len(self._labels), spec.batch_size, spec.seed, step)
         device, threads = self._hardware
         inputs, labels = (torch.from_numpy(values[index]).to(device) for values in (self._inputs, self._labels))
-        with step_randomness(spec.seed, step, threads), nullcontext() if device == "cpu" else torch.device(device):
-            set_training_mode(self._network)
+        with step_randomness(spec.seed, step, threads):
             self._optimiser.zero_grad()
             loss = objective(self._network, inputs, labels, teacher=self._teacher)
             torch.autograd.backward(loss)

@@ -11,8 +11,6 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from drlctl.runtime.models.learn.train import one_thread
-
 
 def minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.ndarray:
     """int64 indices of one step's batch. Every epoch is shuffled anew; an incomplete last batch is dropped.
@@ -42,10 +40,16 @@ def step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
     networks that takes longer than the step.
     """
     before = torch.get_rng_state()
-    with one_thread():
+    threads_before = torch.get_num_threads()
+    _use_threads(threads)
+    torch.default_generator.manual_seed(step_seed(seed, step))
+    try:
+        yield
+    finally:
+        torch.set_rng_state(before)
+        _use_threads(threads_before)
+
+
+def _use_threads(threads: int) -> None:
+    if threads != torch.get_num_threads():  # torch empties its caches in each call
         torch.set_num_threads(threads)
-        torch.default_generator.manual_seed(step_seed(seed, step))
-        try:
-            yield
-        finally:
-            torch.set_rng_state(before)

@@ -26,6 +26,7 @@ from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.networks.pixels import WHITE, PixelInput
 from drlctl.runtime.pictures import PictureSpec
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.probe import is_same_answer, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
 
 EVALUATION_BATCH = 256
@@ -35,7 +36,7 @@ LEAST_PROBABILITY = 1e-30
 
 
 def make_job_network(job: FitJob) -> nn.Module:
-    """The job's network with random weights. Raises InvalidModel, also if it is not that of the job's model."""
+    """The job's network with meaningless weights. Raises InvalidModel, also if it is not that of the job's model."""
     network = make_network(job.network.factory, job.network.arguments, job.seed)
     if job.facts is None:
         return take_examples(network, None)
@@ -44,7 +45,12 @@ def make_job_network(job: FitJob) -> nn.Module:
         fit_heads(network, job.facts.heads, len(job.data.classes), head_only=job.head_only)
     if job.facts.layout and layout_of(network) != job.facts.layout:
         raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
-    return return_logits(take_examples(network, job.facts), job.facts)
+    network = return_logits(take_examples(network, job.facts), job.facts)
+    if job.facts.probe and not is_same_answer(probe_network(network, job.facts.input), job.facts.probe):
+        raise InvalidModel(
+            f"{job.network.factory} has the same layers here as on the trainer's host, but gives other answers; copy its code from there"
+        )
+    return network
 
 
 def make_server_network(prepare: Prepare) -> nn.Module:

@@ -56,7 +56,8 @@ def read_labelled(spec: DataSpec, facts: ModelFacts | None) -> Labelled:
     if not len(found.train.labels):
         raise InvalidDataset(f"{spec.source} has no examples to train on, beside {len(found.held_back.labels)} that are held back")
     if facts is not None:
-        _check_input(found.train, facts, spec.source)
+        for part in found:
+            _check_input(part, facts, spec.source)
     return found
 
 
@@ -110,7 +111,8 @@ def _framing(facts: ModelFacts | None) -> tuple[Mode, Frame | None]:
         return "RGB", None
     if facts.pictures is None:
         raise InvalidDataset(
-            f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file"
+            f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file, or, if it is"
+            " for pictures, add it again with --unlabelled PICTURES"
         )
     _, channels, height, width = facts.input.shape
     return "L" if channels == 1 else "RGB", Frame(height, width, msgspec.convert(facts.pictures, PictureSpec))

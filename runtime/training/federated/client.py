@@ -21,6 +21,8 @@ from drlctl.runtime.transport.codecs.payload import Payload
 
 ALIVE_S = 4.0
 """Interval between the signs of life of a client that trains on its own data."""
+FIRST_JOIN_S = 0.2
+"""Interval between its Joins before its first round. Its server starts after it, and misses those that come earlier."""
 
 
 class FederatedClient(RoleBase):
@@ -103,7 +105,8 @@ class FederatedClient(RoleBase):
             self._join_at_s = at_s + REJOIN_S
             return [CancelLocal(round=number)]
         is_busy = self._round is not None
-        return self._join(self._num_examples, at_s, base=self._base_digest, again_s=ALIVE_S if is_busy else REJOIN_S, is_busy=is_busy)
+        idle_s = FIRST_JOIN_S if self._job.data.is_own and self._last_round < 0 else REJOIN_S
+        return self._join(self._num_examples, at_s, base=self._base_digest, again_s=ALIVE_S if is_busy else idle_s, is_busy=is_busy)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The last update may be lost. Current local steps continue, because their update may still count."""

@@ -149,7 +149,7 @@ class EdgeAggregator(RoleBase):
                 return self._open(at_s)
             outer = self._outer
             self._outer = None
-            return self._give_up(outer, f"{self._failed} rounds failed without a quorum of devices", at_s)
+            return self._give_up(outer, f"{self._failed} rounds of its devices failed: {self._rounds.failure}", at_s)
         if self._rounds.phase != "closed":
             return []
         self._collected = self._rounds.take(at_s)

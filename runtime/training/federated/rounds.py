@@ -20,7 +20,7 @@ from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update, credible_examples
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import AGAIN_S
+from drlctl.runtime.training.common.role import AGAIN_S, MAX_REASON_CHARS
 from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
 from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniformly
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
@@ -87,6 +87,8 @@ class _OpenRound:
     down_bytes: int = 0
     decoding: set[str] = field(default_factory=set)
     estimates: dict[str, tuple[ClientEstimate, np.ndarray]] = field(default_factory=dict)
+    declined: str = ""
+    """The last client that has declined, and its reason."""
 
 
 class Rounds:
@@ -250,6 +252,8 @@ class Rounds:
         if declined.client in self._members and not self.only_scores:
             self._members[declined.client].base_digest = ""
         if self._open is not None and declined.round == self._open.state.config.round:
+            if declined.client in self._members:
+                self._open.declined = f"{declined.client}: {declined.message[:MAX_REASON_CHARS]}"
             self._open.state.give_up_on(declined.client, at_s)
             self._leave_out_absent(at_s)
         return []
@@ -268,7 +272,8 @@ class Rounds:
     @property
     def failure(self) -> str:
         """Reason for the failed round."""
-        return "no quorum by the deadline"
+        declined = self._open.declined if self._open is not None else ""
+        return f"too few clients sent an update; {declined}" if declined else "no quorum by the deadline"
 
     @property
     def deadline_at_s(self) -> float:
@@ -284,7 +289,7 @@ class Rounds:
         assert self.phase == "closed"
         updates = current.state.take()
         clients = tuple(update.header.client for update in updates)
-        examples = credible_examples({update.header.client: update.header.num_examples for update in updates})
+        examples = credible_examples({update.header.client: update.header.num_examples for update in updates}, self._job.max_claim)
         updates = tuple(_weigh(update, examples[update.header.client]) for update in updates)
         estimates = [
             (msgspec.structs.replace(current.estimates[name][0], num_examples=examples[name]), current.estimates[name][1])

@@ -62,7 +62,7 @@ class SecureRounds(Rounds):
         if message.scoring == "only":
             self.exchange = None
             return
-        examples = credible_examples({name: self._members[name].num_examples for name in drawn})
+        examples = credible_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
         threshold = self._quorum(len(drawn))
         self.exchange = MaskExchange(
             self._job, message.round, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s

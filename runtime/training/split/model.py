@@ -84,8 +84,11 @@ def _cut(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
         if not 1 <= cut <= len(network.stages):
             raise InvalidDecision(f"cut must be in 1..{len(network.stages)} for this network, got {cut}")
         return ClientModel(network, cut), ServerModel(network, cut)
-    if not isinstance(network, nn.Sequential):
-        raise InvalidModel(f"split learning needs a Sequential or a StagedCnn, got {type(network).__name__}")
+    if not isinstance(network, nn.Sequential) or type(network).forward is not nn.Sequential.forward:
+        raise InvalidModel(
+            f"split learning cuts between the modules of a torch.nn.Sequential, and {type(network).__name__} has a `forward` of its own;"
+            " write the network as a Sequential, or use `federated`"
+        )
     if not 1 <= cut < len(network):
         raise InvalidDecision(f"cut must be in 1..{len(network) - 1} for this network, got {cut}")
     stages = list(network)

@@ -36,7 +36,7 @@ class Party:
     def forward(self, inputs: Tensors) -> Tensors:
         """Activations after the party's last stage. Keeps the graph for `backward`."""
         self._inputs = tuple(_leaf(array) for array in inputs)
-        output = self._module(*self._inputs)
+        output = self._module(*(each.clone() for each in self._inputs))  # the first layer may work in place, which a leaf forbids
         self._outputs = (output,) if isinstance(output, torch.Tensor) else tuple(output)
         return tuple(value.detach().numpy() for value in self._outputs)
 

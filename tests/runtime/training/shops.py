@@ -27,6 +27,11 @@ class Shades(nn.Module):
         return {"logits": self.last(self.body(x).mean((2, 3)))}
 
 
+def in_sequence() -> nn.Sequential:
+    """A network that split learning can cut, also before a layer that works in place."""
+    return nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.Flatten(), nn.Dropout(0.3), nn.Linear(144, 3))
+
+
 def paint_shops(folder: Path) -> dict[str, Path]:
     """Device -> its folder, with 12 pictures of each class to train on and 3 to hold back."""
     rng = np.random.default_rng(0)
@@ -44,8 +49,14 @@ def plain_answers(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, fl
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)
-    files = sorted(folder.glob("test/*/*.png"))
+    pictures, labels = plain_examples(folder / "test")
+    logits = network.eval()(pictures)["logits"]
+    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(logits, labels).item()
+
+
+def plain_examples(folder: Path) -> tuple[torch.Tensor, torch.Tensor]:
+    """The pictures [N, 3, 8, 8] as the networks take them, and their labels."""
+    files = sorted(folder.glob("*/*.png"))
     pictures = torch.tensor((np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD, dtype=torch.float32)
     labels = torch.tensor([list(COLOURS).index(file.parent.name) for file in files])
-    logits = network.eval()(pictures.permute(0, 3, 1, 2))["logits"]
-    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(logits, labels).item()
+    return pictures.permute(0, 3, 1, 2).contiguous(), labels

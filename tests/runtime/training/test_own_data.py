@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, LocalSpec, Message, PrivacyConfig, Round, StragglerSpec, TauSpec, TensorPart
 from drlctl.runtime.models.added.hub_architectures import transformers
 from drlctl.runtime.models.added.spec import add_spec
@@ -22,9 +23,12 @@ from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.common import parts
+from drlctl.runtime.training.common.minibatches import minibatch, step_seed
 from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.common.tasks import Hardware, Prepare
 from drlctl.runtime.training.model import job_of_model, save_result
-from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, paint_shops, plain_answers
+from drlctl.runtime.training.trainers import choose_hardware
+from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, in_sequence, paint_shops, plain_answers, plain_examples
 from tests.runtime.training.wires import wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("own data")]
@@ -48,6 +52,8 @@ def shops(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]
         patch.setenv("DRLCTL_MODELS", str(folder / "models"))
         settings = Settings(mean=MEAN, std=STD, classes=("a", "b", "blue", "d", "e"))
         build_own(add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings)))
+        sequence = ModelOptions(name="sequence", shape=(1, 3, 8, 8), settings=replace(settings, classes=tuple(COLOURS)))
+        build_own(add_spec(FACTORY.replace("Shades", "in_sequence"), sequence))
         yield paint_shops(folder)
 
 
@@ -82,6 +88,50 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
     added = own_network(find_spec("shades")).state_dict()
     assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.head_only
     assert torch.equal(state["body.1.running_mean"], added["body.1.running_mean"]) == job.head_only
+
+
+@pytest.mark.parametrize("optimiser", ["sgd", "adamw"])
+def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Path, optimiser: Literal["sgd", "adamw"]) -> None:
+    """With batch normalisation, dropout and clients of different sizes. Only the order of examples and the seeds come from drlctl."""
+    local = LocalSpec(optimiser=optimiser, learning_rate=0.01, weight_decay=0.1, batch_size=8, epochs=1)
+    job, start = job_of_model(replace(JOB, model="sequence", rounds=2, local=local))
+    with wires(job, start=start, own=shops) as nodes:
+        nodes.run()
+    save_result(job, nodes.weights, start[1], tmp_path / "result")
+    state = own_network(find_spec("sequence")).state_dict()
+    parts = [plain_examples(folder / "train") for folder in shops.values()]
+    for number in range(job.rounds):
+        total = dict.fromkeys(state, torch.zeros(()))
+        for client, (pictures, labels) in enumerate(parts):
+            network = in_sequence()
+            network.load_state_dict(state)
+            steps = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[optimiser](network.parameters(), lr=0.01, weight_decay=0.1)
+            for step in range(number * (len(labels) // 8), (number + 1) * (len(labels) // 8)):
+                batch = torch.from_numpy(minibatch(len(labels), 8, client, step))
+                torch.manual_seed(step_seed(client, step))
+                steps.zero_grad()
+                torch.autograd.backward(torch.nn.functional.cross_entropy(network(pictures[batch]), labels[batch]))
+                steps.step()
+            total = {name: total[name] + value * len(labels) / 84 for name, value in network.state_dict().items()}
+        state = total
+    result = load_file(tmp_path / "result")
+    for name in ("0.weight", "1.weight", "1.bias", "1.running_var", "5.weight", "5.bias"):  # the gradient of 0.bias is rounding error
+        torch.testing.assert_close(result[name], state[name], atol=1e-4, rtol=0)
+
+
+def test_split_learning_of_a_model_gives_the_weights_of_fedavg(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.nn.Dropout, "forward", lambda _, values: values)  # the two draw other masks
+    data = replace(OWN, source=str(shops["device-0"]), partition="iid")
+    job, start = job_of_model(replace(JOB, model="sequence", data=data, rounds=2, local=LocalSpec(), tau=TauSpec(tau=2)))
+    with wires(job, start=start) as whole, wires(replace(job, architecture="split", cut=2), start=start) as split:
+        assert whole.run().phase == split.run().phase == "done"
+    np.testing.assert_allclose(split.weights, whole.weights, atol=1e-5)
+
+
+def test_a_failed_job_has_the_reason_of_a_client(shops: dict[str, Path]) -> None:
+    job, start = job_of_model(replace(JOB, architecture="hierarchical", max_failed_rounds=1, local=LocalSpec(learning_rate=1e30)))
+    with wires(job, start=start, own=shops) as nodes:
+        assert "lower the learning rate" in nodes.run().message
 
 
 def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,13 +196,43 @@ def test_a_new_head_keeps_the_classes_that_the_model_knows(shops: dict[str, Path
     np.testing.assert_array_equal(head[:24].reshape(3, 8)[list(COLOURS).index("blue")], added["last.weight"][2])
 
 
-def test_a_node_with_other_code_refuses(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("place", "layer", "reason"), [(0, torch.nn.Conv2d(3, 8, 1), "other layers here"), (2, torch.nn.GELU(), "gives other answers")]
+)
+def test_a_node_with_other_code_refuses(
+    shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch, place: int, layer: torch.nn.Module, reason: str
+) -> None:
     job, _ = job_of_model(JOB)
     other = Shades()
-    other.body[0] = torch.nn.Conv2d(3, 8, 1)
+    other.body[place] = layer
     monkeypatch.setattr("tests.runtime.training.shops.Shades", lambda: other)
-    with pytest.raises(InvalidModel, match="other layers here than on the trainer's host"):
+    with pytest.raises(InvalidModel, match=reason):
         make_job_network(job)
+
+
+def test_a_network_without_a_gradient_is_refused_at_the_start(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Shades, "forward", torch.no_grad()(Shades.forward))
+    with pytest.raises(InvalidModel, match="fails in a training step"):
+        job_of_model(JOB)
+
+
+def test_a_network_with_values_that_nodes_do_not_get_is_refused(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The factory draws an order of the channels, and the job has another seed than the model."""
+
+    def shuffling() -> Shades:
+        network = Shades()
+        network.register_buffer("order", torch.randperm(8))
+        network.last.register_forward_pre_hook(lambda _, given: given[0][:, network.get_buffer("order")])
+        return network
+
+    monkeypatch.setattr("tests.runtime.training.shops.Shades", shuffling)
+    with pytest.raises(InvalidModel, match="must always create the same other values"):
+        job_of_model(replace(JOB, seed=7))
+
+
+def test_asking_for_a_gpu_that_is_missing_is_an_error() -> None:
+    with pytest.raises(InvalidConfig, match="finds no cuda:99 on this node"):
+        choose_hardware(Prepare(job=JOB, role="client", node="shop", client=0, slowdown=1.0), "cuda:99")
 
 
 @pytest.mark.parametrize("architecture", ["centralised", "split", "gossip", "local"])
@@ -167,3 +247,30 @@ def test_other_architectures_say_why_they_take_no_own_data(architecture: str) ->
 def test_a_configuration_cannot_name_code_or_a_download(setting: dict[str, Any]) -> None:
     with pytest.raises(InvalidModel, match="can load files or code"):
         transformers({"architectures": ["ResNetForImageClassification"], **setting})
+
+
+@pytest.fixture(scope="module")
+def other_device() -> Hardware:
+    """Stands in for a GPU: torch's lazy tensors compute on the CPU, but neither mix with its tensors nor become arrays."""
+    importlib.import_module("torch._lazy.ts_backend").init()
+    return Hardware(device="lazy")
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"head_only": True, "local": LocalSpec()}, {"local": LocalSpec(momentum=0.5, proximal=0.1, max_gradient_norm=1.0)}],
+    ids=["head", "whole"],
+)
+def test_another_device_gives_the_same_weights(
+    shops: dict[str, Path], other_device: Hardware, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any]
+) -> None:
+    job, start = job_of_model(replace(JOB, rounds=1, tau=TauSpec(tau=2), **changes))
+    with wires(job, start=start, own=shops) as on_cpu:
+        on_cpu.run()
+    monkeypatch.setattr("drlctl.runtime.training.trainers.choose_hardware", lambda *_: (other_device, "lazy"))
+    with wires(job, start=start, own=shops) as nodes:
+        report = nodes.run()
+    assert report.phase == "done", report.message
+    assert job.facts is not None
+    trained = slice(job.facts.num_trained)  # lazy tensors keep no running statistics
+    np.testing.assert_allclose(nodes.weights[trained], on_cpu.weights[trained], atol=1e-4)
