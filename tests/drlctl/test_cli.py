@@ -157,7 +157,7 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
         ),
         (("fit", "--architecture", "federatd"), "did you mean 'federated'? (allowed: "),
         (("fit", "--set", "fit.aggregator=fedavgg"), "did you mean 'fedavg'? There is "),
-        (("models", "show", "digits"), "did you mean 'digits-cnn'? There is "),
+        (("models", "show", "digits-cn"), "did you mean 'digits-cnn'? There is "),
         (("models", "build", "resnt", "--data", "digits"), "did you mean 'resnet'? There is "),
     ],
 )
@@ -187,7 +187,7 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     assert complete_scenario("") == [*shipped_scenarios(), "mine.toml"]
     assert complete_policy("le") == ["learned"]
     assert "greedy" in complete_policy("")
-    assert complete_model("digits") == ["digits-cnn"]
+    assert complete_model("digits") == ["digits-cnn", "digits-mlp"]
     assert complete_bundle("") == ["runs/train/bundle"]
 
 

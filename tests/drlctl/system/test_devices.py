@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -62,9 +63,10 @@ def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSys
 
 
 def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: RemotePolicy) -> None:
-    """One device can start and abandon episodes while another runs one."""
+    """One device can start short episodes while another runs a long one."""
     (second,) = first.other_devices
-    with ThreadPoolExecutor(1) as pool:
+    short = msgspec.structs.replace(second.scenario, workload=msgspec.structs.replace(SCENARIO.workload, num_requests=2))
+    with ThreadPoolExecutor(1) as pool, patch.object(second, "scenario", short):
         episode = pool.submit(run_episode, first, learned, 3)
         num_begun = 0
         while not episode.done():

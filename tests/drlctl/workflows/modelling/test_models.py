@@ -19,8 +19,8 @@ from tests.drlctl.conftest import RunHere
 pytestmark = pytest.mark.slow
 
 MODELS = (
-    "alexnet", "digits-cnn", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm", "mobilenet",
-    "mobilenet-v2", "resnet", "resnet-small",
+    "alexnet", "digits-cnn", "digits-mlp", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
+    "mobilenet", "mobilenet-v2", "resnet", "resnet-small",
 )  # fmt: skip
 
 NETWORK = """
