@@ -98,11 +98,11 @@ def with_memory(profile: Profile, loaded: Mapping[str, int]) -> Profile:
 
 
 def started_nodes(scenario: Scenario) -> RunningNodes:
-    """The scenario's nodes on this host, as a context manager.  Raises SystemFailure."""
-    topology = scenario.topology.without_reuse()
+    """The scenario's nodes on this host, as a context manager, with one device for requests.  Raises SystemFailure."""
+    alone = msgspec.structs.replace(scenario, topology=scenario.topology.without_reuse())
     model_dirs = ensure_models(scenario.models)
     access = job_access(scenario)
-    return launch_nodes(topology, *model_dirs, entry=NODE_ENTRY, num_devices=scenario.num_devices, training=access)
+    return launch_nodes(alone.topology, *model_dirs, entry=NODE_ENTRY, num_devices=alone.num_devices, training=access)
 
 
 def profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
