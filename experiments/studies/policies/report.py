@@ -67,7 +67,8 @@ def policies_report(
 
 def _episodes(summary: Summary) -> str:
     where = f"SIMULATED, all policies in the {summary.simulator} simulator" if summary.simulator else "live"
-    return f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode} requests, {where}"
+    fleet = f" from {summary.num_devices} devices" if summary.num_devices > 1 else ""
+    return f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode} requests{fleet}, {where}"
 
 
 def _conditions(summary: Summary) -> list[str]:

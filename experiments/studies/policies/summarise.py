@@ -74,6 +74,7 @@ def summarise(
         seed=info.seed,
         seeds=info.seeds,
         requests_per_episode=scenario.num_requests,
+        num_devices=scenario.topology.num_devices,
         created_at=info.created_at,
         versions=info.versions,
         system="live" if simulator is None else "simulated",

@@ -108,6 +108,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     seeds: tuple[int, ...]
     requests_per_episode: int
+    """Of all devices."""
+    num_devices: int = 1
     created_at: str
     versions: dict[str, str]
     system: SystemKind

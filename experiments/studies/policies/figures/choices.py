@@ -14,6 +14,8 @@ from drlctl.experiments.running.placement import DEVICE_ONLY, INNER_CUT, choice
 from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import share_bars
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.node.config import node_name
+from drlctl.runtime.node.emulation import trace_name
 from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, RateConfig, draw_trace
 
 NUM_RATES = 8
@@ -67,9 +69,12 @@ def _choice(record: Record) -> str:
 
 
 def _rates(uplink: RateConfig, records: Sequence[Record]) -> np.ndarray:
-    """Rate of the uplink at the arrival of each request, bytes/s."""
-    traces = {seed: draw_trace(uplink, seed, "uplink", "up") for seed in {record.seed for record in records}}
-    return np.array([traces[record.seed][int(record.arrival_s / GRID_S) % len(traces[record.seed])] for record in records])
+    """Rate of its own device's uplink at the arrival of each request, bytes/s."""
+    traces = {
+        (seed, device): draw_trace(uplink, seed, trace_name("uplink", "device", node_name("device", device)), "up")
+        for seed, device in {(record.seed, record.device) for record in records}
+    }
+    return np.array([traces[record.seed, record.device].take(int(record.arrival_s / GRID_S), mode="wrap") for record in records])
 
 
 def _names(found: Iterable[str]) -> tuple[str, ...]:

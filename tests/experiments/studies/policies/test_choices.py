@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from drlctl.experiments.studies.policies.figures.choices import NUM_RATES, choices_by_rate
+import msgspec
+
+from drlctl.experiments.studies.policies.figures.choices import NUM_RATES, _rates, choices_by_rate
 from drlctl.experiments.studies.policies.figures.data import PlotData
-from drlctl.runtime.transport.link_rates import CellularRate, RateConfig, TraceRate
+from drlctl.runtime.transport.link_rates import GRID_S, CellularRate, RateConfig, TraceRate, draw_trace
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
 
@@ -26,3 +28,11 @@ def test_a_run_with_one_policy_has_one_panel() -> None:
 def test_a_run_without_its_rate_trace_can_be_reported() -> None:
     """Run folders are copied to other hosts, where the trace is missing."""
     assert choices_by_rate(data_with(TraceRate(path="/nowhere/trace.jsonl"))) is None
+
+
+def test_each_device_has_its_own_rates() -> None:
+    uplink = CellularRate(median_bytes_per_s=1e6)
+    first = data_with(uplink).records[0]
+    cell = int(first.arrival_s / GRID_S)
+    expected = [draw_trace(uplink, first.seed, name, "up")[cell] for name in ("uplink", "uplink:device-2")]
+    assert _rates(uplink, [first, msgspec.structs.replace(first, device=2)]).tolist() == expected
