@@ -91,7 +91,7 @@ USUAL_QUEUE_FACTORS: QueueFactors = (1.0, 0.3, 6.0)
 
 
 class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Factors of the queue price for devices that share servers.  The defaults cost least in six simulated fleets."""
+    """Factors of the queue price for devices that share servers.  The defaults did best of about 20 in six simulated fleets."""
 
     edge: NotNegative = 5.0
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
@@ -100,7 +100,7 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cloud: NotNegative = 5.0
     """The same for the cloud."""
     margin: NotNegative = 0.0
-    """Share of the deadline that an offloaded request should have to spare. It pays for the risk of a miss, more with less to spare."""
+    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline. 0: never."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -130,7 +130,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     queue_factors: QueueFactors | None = None
     """Factors of the queue price for device, uplink and edge. If absent, `drlctl train` and `evaluate` find them in the simulator."""
     fleet_factors: FleetFactors | None = None
-    """Its factors for several devices. They are found together with `queue_factors`, unless the scenario sets one of the two."""
+    """Factors of the queue price for devices that share servers. They are tuned with `queue_factors`, unless either is set."""
     techniques: Techniques = NO_TECHNIQUES
     """Options that decisions have in addition to partition point, exit and variant."""
     fit: FitJob = FitJob()
@@ -165,7 +165,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return self.topology.num_devices * self.workload.num_requests
 
     def episodes_like(self, num_episodes: int) -> int:
-        """The number of episodes that tell about as much as this number with one device: devices that share servers vary together."""
+        """Episodes to run in place of `num_episodes` with one device.  A rule of thumb: divide by the root of the number of devices."""
         return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from msgspec.structs import replace
@@ -19,26 +19,37 @@ from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.features.encoder import PRIOR_INDEX
 
 STEPS_PER_DEVICE = 24
-"""Steps of each device that DQN collects before it learns from them.  The last one has no successor yet, and is left out."""
-ENOUGH_ENVS, MOST_DEVICES = 32, 2048
-"""With fewer environments, Python takes most of the time.  With more devices in all of them, the policy would be updated too rarely."""
+"""Steps of each device by which the inputs are standardised, and that DQN collects before each update."""
+ENOUGH_ENVS = 32
+"""With fewer environments, Python takes most of the time."""
+MOST_DEVICES_IN_ROLLOUT = 2048
+"""With more devices in all environments together, the policy would be updated too rarely."""
 
 
-def envs_for(num_devices: int, num_single: int) -> int:
-    """The number of environments that take the place of `num_single` with one device each."""
-    return max(math.ceil(num_single / num_devices), min(num_single, ENOUGH_ENVS, math.ceil(MOST_DEVICES / num_devices)))
+class FleetSize(NamedTuple):
+    """The devices of a scenario, and the number of environments in which they train."""
+
+    num_devices: int
+    num_envs_alone: int
+    """The number of environments if the scenario had one device."""
+
+    @property
+    def num_envs(self) -> int:
+        """As many as have `num_envs_alone` devices together, or more if Python would otherwise take most of the time."""
+        efficient = min(self.num_envs_alone, ENOUGH_ENVS, math.ceil(MOST_DEVICES_IN_ROLLOUT / self.num_devices))
+        return max(math.ceil(self.num_envs_alone / self.num_devices), efficient)
 
 
-def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, num_devices: int, num_single: int) -> FleetPPO | FleetDQN:
-    """An untrained agent, which has as many updates for each step as one that learns from `num_single` environments with one device."""
+def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, fleet: FleetSize) -> FleetPPO | FleetDQN:
+    """An untrained agent.  It takes as many gradient steps per decision as an agent for one device."""
     agent: FleetPPO | FleetDQN
     if isinstance(config, PPOConfig):
-        batch_size = config.batch_size or max(2, config.n_steps * num_single // 8)
-        longer = replace(config, n_steps=config.n_steps * num_devices, batch_size=batch_size)
+        batch_size = config.batch_size or max(2, config.n_steps * fleet.num_envs_alone // 8)
+        longer = replace(config, n_steps=config.n_steps * fleet.num_devices, batch_size=batch_size)
         agent = cast(FleetPPO, make_ppo(env, longer, PRIOR_INDEX, seed, FleetPPO))
     else:
-        num_steps = STEPS_PER_DEVICE * num_devices
-        gradient_steps = math.ceil(config.gradient_steps * num_steps * env.num_envs / num_single)
+        num_steps = STEPS_PER_DEVICE * fleet.num_devices
+        gradient_steps = math.ceil(config.gradient_steps * num_steps * env.num_envs / fleet.num_envs_alone)
         agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), PRIOR_INDEX, seed, FleetDQN, num_steps))
     agent.reward_scale = config.reward_scale
     return agent

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -24,7 +22,7 @@ from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, network_chooser
-from drlctl.agents.training.fleet import envs_for, make_fleet_agent
+from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet_agent
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
@@ -119,14 +117,14 @@ def train(
     chosen = decisions or catalogued(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
     num_held_out = num_held_out or scenario.episodes_like(NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
-    num_devices = scenario.topology.num_devices
+    fleet = FleetSize(scenario.topology.num_devices, num_envs)
     held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
     scenario = held_out.scenario
     scores = reference_costs(held_out)
     env = OffloadVectorEnv(
         scenario,
         profile,
-        envs_for(num_devices, num_envs),
+        fleet.num_envs,
         decisions=chosen,
         expected_error=True,
         varied_share=scenario.training.varied_share,
@@ -136,9 +134,9 @@ def train(
     if scenario.job is not None:
         usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
     start = start or _default_start(settings.network, cost_model)
-    if num_devices > 1:
+    if fleet.num_devices > 1:
         steps = SB3VecEnv(RequestEnv(DeviceSteps(env), cost_model))
-        agent = make_agent(steps, settings, seed, start, partial(make_fleet_agent, num_devices=num_devices, num_single=num_envs))
+        agent = make_agent(steps, settings, seed, start, fleet)
     else:
         request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
         agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed, start)
@@ -195,22 +193,24 @@ def scaled(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) ->
     return SB3VecEnv(TransformReward(env, lambda rewards: (rewards + usual_cost) * reward_scale))
 
 
-def _make_single(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int) -> PPO | ExploringDQN:
-    return make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
-
-
 def make_agent(
-    env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None, make: Callable[..., PPO | ExploringDQN] = _make_single
+    env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None, fleet: FleetSize | None = None
 ) -> PPO | ExploringDQN:
     """PPO for a PPOConfig, DQN for a DQNConfig.  The agent decides as `start`, or without it as the queue price.
 
+    `fleet`: for an environment with several devices, which DeviceSteps wraps.
     Raises InvalidBundle if `start` is for other features than those of the environment.
     """
     if start is not None:
         network = msgspec.structs.replace(config.network, hidden_size=start.shape.hidden_size, activation=start.shape.activation)
         config = msgspec.structs.replace(config, network=network)
-    agent = make(env, config, seed)
-    fit_inputs(agent, max(64, getattr(agent, "n_steps", 0)))
+    agent: PPO | ExploringDQN
+    if fleet is None:
+        agent = make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
+        fit_inputs(agent)
+    else:
+        agent = make_fleet_agent(env, config, seed, fleet)
+        fit_inputs(agent, STEPS_PER_DEVICE * fleet.num_devices)
     if start is not None:
         if start.shape != (shape := scorer_of(agent).shape):
             raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")

@@ -55,8 +55,10 @@ class _Effort(msgspec.Struct, frozen=True):
 _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 """For the compiled and the event-driven simulator."""
 _FLEET_ROUNDS = 5
+"""A fleet has seven factors in place of three."""
 _FLEET_SPREAD = 0.8
 _FIRST_MARGIN = 0.1
+"""The usual margin is 0, from which a search in logarithms cannot start."""
 
 
 def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:

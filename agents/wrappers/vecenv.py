@@ -29,11 +29,11 @@ def make_sb3_vec(
     details: bool = False,
     **options: Any,
 ) -> SB3VecEnv:
-    """Make `num_envs` simulated environments, as one environment for the algorithms of stable-baselines3 and sb3-contrib.
+    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
 
     An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
     `shaping`: charge a request's cost when it is decided, not when it ends.  The sum over an episode stays the same.
-    With several devices it has no effect, because it would simulate the whole fleet in each step.
+    With several devices, `shaping` has no effect, because it would simulate the whole fleet in each step.
     `details`: put these into each info, which takes time:
 
     | info | contents |

@@ -45,5 +45,5 @@ class FleetPrice:
     def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, factors: FloatArray) -> FloatArray:
         """[D, N] the price of a miss that is not predicted.  Its probability is a half at the deadline, and falls exponentially before."""
         spare = np.maximum(deadline_s - latency_s, 0.0) / (factors[3] * deadline_s + _NO_MARGIN_S)
-        prices: FloatArray = self._of_miss * (1 - miss) * np.exp(-spare) / 2
+        prices: FloatArray = self._of_miss * (factors[3] > 0) * (1 - miss) * np.exp(-spare) / 2
         return prices

@@ -134,7 +134,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     fleet_factors: FleetFactors | None = None
-    """Its factors for several devices; None: the usual ones."""
+    """Factors of the queue price for devices that share servers; None: the usual ones."""
     link_ranges: tuple[LinkRange, ...] = ()
     """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0

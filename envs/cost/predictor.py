@@ -231,7 +231,7 @@ class Predictor:
         of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
         if timeline.contended is not None:
             cost += self._fleet.of_others(timeline.contended, of_fleet)
-        if self._has_margin or of_fleet is not self._fleet.factors:
+        if self._has_margin if factors is None else of_fleet[-1].any():
             cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
         return cost
 

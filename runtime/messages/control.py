@@ -30,7 +30,7 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     others_load: NotNegative = 0.0
     """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
     others_shares: tuple[Fraction, ...] = ()
-    """For each of `nodes`, the share of its recent requests that took another way there (runtime/protocol/peers/contention.py)."""
+    """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/protocol/peers/contention.py)."""
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -52,7 +52,7 @@ def compiled_loop() -> CompiledLoop:
     """The functions, each of which is compiled or loaded at its first call. Raises ImportError without numba."""
     from numba.extending import register_jitable
 
-    for module in MODULES:  # inlined, because a call copies the whole World, which would take half of the time
+    for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
                 register_jitable(no_cfunc_wrapper=True, forceinline=True, **OPTIONS | SPECIAL.get(function, {}))(function)
@@ -74,8 +74,8 @@ def _compile(function: FunctionType, digest: str) -> Any:
 
 
 def _digest() -> str:
-    """Of the code of MODULES, and of the numbers that they import."""
-    digest = hashlib.sha256()
+    """Of this file, of the code of MODULES, and of the numbers that they import."""
+    digest = hashlib.sha256(Path(__file__).read_bytes())
     for module in MODULES:
         digest.update(Path(inspect.getfile(module)).read_bytes())
         digest.update(repr([(name, value) for name, value in vars(module).items() if isinstance(value, int | float)]).encode())

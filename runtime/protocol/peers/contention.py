@@ -14,7 +14,7 @@ import math
 from dataclasses import dataclass
 
 MEMORY_PERIODS = 8.0
-"""Time constant of the means, in periods of heartbeats. In simulated fleets, 4 and 16 cost at most 1 % more, and 1 up to 9 % more."""
+"""Time constant of the means, in periods of heartbeats. In simulated fleets, 4 and 16 were within 2 %, and 1 cost up to 10 % more."""
 PRESENT_WEIGHT = 0.2
 """Weight of the jobs that wait now, beside the mean. Without them, simulated fleets cost up to 4 % more."""
 
