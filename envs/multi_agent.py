@@ -10,7 +10,6 @@ from pettingzoo import AECEnv
 
 from drlctl.envs.offload import Action, FeatureDict, OffloadEnv
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.node.config import node_name
 
 
 class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
@@ -28,7 +27,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         super().__init__()
         self._env = env
         self._requests_per_device = scenario.workload.num_requests
-        self.possible_agents = [node_name("device", index) for index in range(scenario.topology.num_devices)]
+        self.possible_agents = list(scenario.topology.names("device"))
 
     def observation_space(self, agent: str) -> spaces.Space[Any]:
         """The same for all agents."""

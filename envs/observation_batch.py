@@ -66,6 +66,8 @@ ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
 TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
 """The rows of `Observation.trends`."""
+USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
+"""A column of `RawState.machines` for the machines of the cost model."""
 
 
 class _RawField:
@@ -90,12 +92,13 @@ class RawState:
     `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
     `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
     `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
+    `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
     `contention` is float64 [3, N], as in Observation, or None if all are 0.
     """
 
-    __slots__ = ("contention", "difficulty", "file_bytes", "job", "loaded", "matrix", "max_similarity", "tensor_bytes")
+    __slots__ = ("contention", "difficulty", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -140,6 +143,7 @@ class RawState:
         max_similarity: FloatArray | None = None,
         tensor_bytes: FloatArray | None = None,
         contention: FloatArray | None = None,
+        machines: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -150,6 +154,7 @@ class RawState:
         self.max_similarity = max_similarity
         self.tensor_bytes = tensor_bytes
         self.contention = contention
+        self.machines = machines
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -168,7 +173,9 @@ class RawState:
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
         tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
         contention = np.array(observation.contention).reshape(-1, 1) if any(observation.contention) else None
-        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention)
+        own = _machines(observation)
+        machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
+        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -191,6 +198,7 @@ class RawState:
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
         contention = np.array([observation.contention for observation in observations]).T
+        machines = list(map(_machines, observations))
         return cls(
             matrix,
             difficulty,
@@ -200,6 +208,7 @@ class RawState:
             max_similarity=limits if (limits < 1).any() else None,
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
             contention=contention if contention.any() else None,
+            machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
         )
 
     def part(self, columns: slice) -> RawState:
@@ -215,6 +224,7 @@ class RawState:
             self.max_similarity[columns] if self.max_similarity is not None else None,
             self.tensor_bytes[columns] if self.tensor_bytes is not None else None,
             self.contention[:, columns] if self.contention is not None else None,
+            self.machines[:, columns] if self.machines is not None else None,
         )
 
     @property
@@ -269,6 +279,11 @@ def _values(observation: Observation) -> tuple[float, ...]:
 def trend_rows(trends: Trends) -> tuple[float, ...]:
     """The rows TREND_ROWS."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
+
+
+def _machines(observation: Observation) -> tuple[float, float, float, float]:
+    device, edge, _ = observation.nodes
+    return edge.time_factor, device.time_factor, edge.cores, device.cores
 
 
 def _loaded(observation: Observation) -> Loaded:

@@ -150,6 +150,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                     f"a scenario with [job] has one device with requests, got topology.num_devices = {self.topology.num_devices};"
                     " set it to 1, or remove [job]"
                 )
+            if self.topology.has_named_nodes or self.topology.routing_in_force != "home":
+                raise ValueError(
+                    "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges and routing"
+                )
         if self.techniques.difficulty != self.topology.device.difficulty:
             device = msgspec.structs.replace(self.topology.device, difficulty=self.techniques.difficulty)
             msgspec.structs.force_setattr(self, "topology", msgspec.structs.replace(self.topology, device=device))
@@ -273,6 +277,9 @@ def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenari
     if not settings:
         return scenario
     tables = msgspec.to_builtins(scenario)
+    for key in ("devices", "edges"):
+        if tables["topology"][key]:  # their number follows from them
+            del tables["topology"][f"num_{key}"]
     for setting in settings:
         tables = changed(tables, setting_tables(setting))
     return locate_files(decode_config(tables, Scenario, f"scenario {scenario.name} with the given options"), Path.cwd())

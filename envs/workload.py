@@ -11,8 +11,9 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
+from drlctl.envs.arrivals import replayed_arrivals
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import FilePath, check_ranges
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.topology import require
@@ -41,6 +42,9 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     on the device, 1 is no limit. Cuts that `drlctl profile --privacy` has not measured exceed every limit."""
     inputs: InputsConfig = InputsConfig()
     """Pictures that the requests carry."""
+    arrivals: FilePath = ""
+    """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps in its first column. Each device begins
+    at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above. Default: times are drawn."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -99,9 +103,12 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
     """Draw the arrivals and inputs of a device in the episode of this seed."""
     seed = device_seed(seed, device)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _REQUEST_SALT])
-    arrival_s = modulated_arrivals(
-        rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
-    )
+    if config.arrivals:
+        arrival_s = replayed_arrivals(config.arrivals, rng, mean_rate_per_s(config), config.num_requests)
+    else:
+        arrival_s = modulated_arrivals(
+            rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
+        )
     return DrawnRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),

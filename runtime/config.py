@@ -98,6 +98,8 @@ def locate_files(config: S, folder: Path) -> S:
         value = getattr(config, field.name)
         if isinstance(value, msgspec.Struct):
             located: Any = locate_files(value, folder)
+        elif _are_structs(value):
+            located = {name: locate_files(each, folder) for name, each in value.items()}
         elif value == field.default:
             continue
         elif field.type == FilePath:
@@ -121,8 +123,14 @@ def named_files(config: msgspec.Struct) -> Iterator[str]:
         value = getattr(config, field.name)
         if isinstance(value, msgspec.Struct):
             yield from named_files(value)
+        elif _are_structs(value):
+            yield from (path for each in value.values() for path in named_files(each))
         elif field.type in (FilePath, NameOrPath) and value != field.default:
             yield value
+
+
+def _are_structs(value: object) -> bool:
+    return isinstance(value, dict) and bool(value) and all(isinstance(each, msgspec.Struct) for each in value.values())
 
 
 def locate_named(name_or_path: str, folder: Path) -> str:

@@ -1,8 +1,11 @@
-"""The topology: tiers and links, their speeds, and which of them are emulated."""
+"""The topology: nodes and links, their speeds, and which of them are emulated."""
 
 from __future__ import annotations
 
-from typing import Annotated
+import re
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -18,6 +21,7 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
+from drlctl.runtime.routes import Routing
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
 UNPROFILED_TIER_KEYS = (
@@ -32,11 +36,16 @@ UNPROFILED_TIER_KEYS = (
     "handover",
     "model_memory_bytes",
 )
-UNPROFILED_KEYS = ("num_edges", "neighbour", "num_devices", "distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge")
+UNPROFILED_KEYS = (
+    *("num_devices", "num_edges", "devices", "edges", "routing", "neighbour"),
+    *("distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge"),
+)
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
 MISSED_PERIODS = 3.2
 """Silence in periods of heartbeats after which a node is lost: three are missing, and the third is late."""
+MOST_DEVICES, MOST_EDGES = 4096, 16
+_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
 def require(condition: bool, message: str) -> None:
@@ -132,26 +141,80 @@ class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         check_ranges(self)
 
 
-class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Device, edge and cloud, the uplink between the first two and the wan between the last two.
+class NodeGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Equal nodes, and how they differ from the usual machine of their tier."""
 
-    With several edges, devices are attached to them in turn. Edges that offload work are connected with each other.
+    count: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
+    """Their number. The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on."""
+    time_factor: Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)] = 1.0
+    """Computations take this many times as long as on the usual machine. Live, that is emulated."""
+    cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    """Requests that each computes at the same time. Default: as the usual machine."""
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+
+
+class DeviceGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Equal devices."""
+
+    uplink: LinkConfig | None = None
+    """Their uplink. Default: `[topology.uplink]`."""
+    per_cell: AtLeastOne = 1
+    """So many of them share one uplink, with its rate and its queue. Only the simulators model that."""
+    edges: tuple[str, ...] = ()
+    """Names of the edges that they reach. Default: all."""
+
+
+class EdgeGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Equal edges."""
+
+    uplink: LinkConfig | None = None
+    """A further link from each device to each of them, with a trace of its own. Default: a device reaches them over its one uplink."""
+    wan: LinkConfig | None = None
+    """The link from each of them to the cloud. Default: `[topology.wan]`."""
+
+
+class NamedLink(NamedTuple):
+    """A link of the topology."""
+
+    name: str
+    """It determines the link's traces. Connections with the same name share the link."""
+    config: LinkConfig
+
+
+def node_name(group: str, index: int) -> str:
+    """The first node of a tier or group has its name, the next ones `edge-1`, `edge-2` and so on."""
+    return group if index == 0 else f"{group}-{index}"
+
+
+class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, dict=True):
+    """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the cloud.
+
+    Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them. Edges that offload work are connected.
     """
 
     device: TierConfig = TierConfig()
-    """Machine that has the requests."""
+    """Usual machine that has the requests."""
     edge: TierConfig = TierConfig()
-    """Machine between device and cloud."""
+    """Usual machine between device and cloud."""
     cloud: TierConfig = TierConfig()
     """Machine above the edge."""
     uplink: LinkConfig = LinkConfig(emulated=False)
     """Link between device and edge."""
     wan: LinkConfig = LinkConfig(emulated=False)
     """Link between edge and cloud."""
-    num_devices: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 1
+    num_devices: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
     """Devices that have requests. Each has its own uplink and its own draw of the workload. The requests of all of them count."""
-    num_edges: Annotated[int, msgspec.Meta(ge=1, le=16)] = 1
-    """Edges. Devices are attached to them in turn."""
+    num_edges: Annotated[int, msgspec.Meta(ge=1, le=MOST_EDGES)] = 1
+    """Edges. They are the home edges of the devices in turn."""
+    devices: dict[str, DeviceGroup] = {}
+    """Unequal devices by name, in place of `num_devices`."""
+    edges: dict[str, EdgeGroup] = {}
+    """Unequal edges by name, in place of `num_edges`. The first gets the background load."""
+    routing: Routing | None = None
+    """The rule by which a device chooses the edge for each request. With `home` it keeps one edge until that is lost.
+    Default: `price` if `edges` names any, else `home`."""
     neighbour: LinkConfig = LinkConfig(emulated=False)
     """Link between any two edges: `rate` applies to requests that are handed over, `down_rate` to their answers."""
     distribute: bool = False
@@ -183,7 +246,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             named = RADIOS[self.radio]
             require(self.radio_power in (RadioPower(), named), f"give either radio = {self.radio!r} or radio_power, not both")
             msgspec.structs.force_setattr(self, "radio_power", named)
+        self._count_named("devices", self.devices)
+        self._count_named("edges", self.edges)
         check_ranges(self)
+        self._check_names()
         require(self.silence_s > self.telemetry_period_s, "peer_timeout_s must be longer than telemetry_period_s")
         require(
             self.edge.handover is None or self.num_edges > 1, "edge.handover needs somebody to hand work to: set num_edges to 2 or more"
@@ -194,6 +260,117 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
             require(not self.tier(name).difficulty, f"{name}.difficulty: only the device predicts it; move it to device.difficulty")
 
+    def _count_named(self, key: str, groups: Mapping[str, NodeGroup]) -> None:
+        if groups:
+            number = sum(group.count for group in groups.values())
+            given = getattr(self, f"num_{key}")
+            require(
+                given in (1, number), f"[topology.{key}] names {number} nodes, but num_{key} is {given}; change a `count` there instead"
+            )
+            msgspec.structs.force_setattr(self, f"num_{key}", number)
+
+    def _check_names(self) -> None:
+        if not self.has_named_nodes:
+            return
+        for name in (*self.devices, *self.edges):
+            require(_NAME.fullmatch(name) is not None, f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}")
+        taken = {"cloud", "controller"}
+        for name in (*self.names("device"), *self.names("edge")):
+            require(name not in taken, f"the name {name!r} is taken by another node; rename its table")
+            taken.add(name)
+        edges = self.names("edge")
+        for name, group in self.devices.items():
+            is_valid = set(group.edges) <= set(edges) and len(set(group.edges)) == len(group.edges)
+            require(is_valid, f"devices.{name}.edges: expected different ones of {', '.join(edges)}, got {', '.join(group.edges)}")
+
+    # ------------------------------------------------------------ nodes and links by name
+
+    @property
+    def has_named_nodes(self) -> bool:
+        """Whether nodes may differ from the usual machines."""
+        return bool(self.devices or self.edges)
+
+    @property
+    def routing_in_force(self) -> Routing:
+        """`routing`, or its default."""
+        return self.routing or ("price" if self.edges else "home")
+
+    def names(self, tier: Tier) -> tuple[str, ...]:
+        """The names of a tier's nodes."""
+        groups: Mapping[str, NodeGroup] = self.devices if tier == "device" else self.edges if tier == "edge" else {}
+        counts = {name: group.count for name, group in groups.items()} or {tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]}
+        return tuple(node_name(name, index) for name, count in counts.items() for index in range(count))
+
+    @cached_property
+    def _devices(self) -> dict[str, tuple[DeviceGroup, str]]:
+        """Device -> its group, and the first device of its cell."""
+        return {
+            node_name(name, index): (group, node_name(name, index - index % group.per_cell))
+            for name, group in self.devices.items()
+            for index in range(group.count)
+        }
+
+    @cached_property
+    def _edges(self) -> dict[str, EdgeGroup]:
+        return {node_name(name, index): group for name, group in self.edges.items() for index in range(group.count)}
+
+    def group(self, tier: Tier, name: str) -> NodeGroup:
+        """How a node differs from the usual machine. One that the topology does not name differs in nothing."""
+        if tier == "device":
+            return self._devices.get(name, (_USUAL_DEVICE, name))[0]
+        return self._edges.get(name, _USUAL_EDGE) if tier == "edge" else _USUAL_EDGE
+
+    def machine(self, tier: Tier, name: str) -> TierConfig:
+        """The usual machine with the cores of one node."""
+        cores = self.group(tier, name).cores
+        return self.tier(tier) if cores is None else msgspec.structs.replace(self.tier(tier), cores=cores)
+
+    def edges_of(self, device: str, index: int) -> tuple[str, ...]:
+        """The edges that a device uses, its home edge first. `index`: its place among all devices."""
+        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.names("edge")
+        home = index % len(edges)
+        return (edges[home],) if self.routing_in_force == "home" else (*edges[home:], *edges[:home])
+
+    def uplink_of(self, device: str, edge: str) -> NamedLink:
+        """The link from a device to an edge."""
+        group, first_in_cell = self._devices.get(device, (_USUAL_DEVICE, device))
+        if (own := self._edges.get(edge, _USUAL_EDGE).uplink) is not None:
+            return NamedLink(f"uplink:{device}:{edge}", own)
+        return NamedLink("uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}", group.uplink or self.uplink)
+
+    def wan_of(self, edge: str) -> NamedLink:
+        """The link from an edge to the cloud."""
+        return NamedLink("wan" if edge == "edge" else f"wan:{edge}", self._edges.get(edge, _USUAL_EDGE).wan or self.wan)
+
+    @property
+    def links(self) -> dict[str, LinkConfig]:
+        """All kinds of links by their keys, such as `uplink` and `edges.rack.wan`."""
+        of_devices = {f"devices.{name}.uplink": group.uplink for name, group in self.devices.items()}
+        of_edges = {f"edges.{name}.{kind}": getattr(group, kind) for name, group in self.edges.items() for kind in ("uplink", "wan")}
+        links = {"uplink": self.uplink, "wan": self.wan, "neighbour": self.neighbour} | of_devices | of_edges
+        return {key: link for key, link in links.items() if link is not None}
+
+    def with_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
+        """The same with `change(kind, link)` in place of each link. The kinds are `uplink`, `wan` and `neighbour`."""
+        replace = msgspec.structs.replace
+
+        def changed(holder: object, *kinds: str) -> dict[str, LinkConfig]:
+            return {kind: change(kind, link) for kind in kinds if (link := getattr(holder, kind)) is not None}
+
+        return replace(
+            self,
+            **changed(self, "uplink", "wan", "neighbour"),
+            devices={name: replace(group, **changed(group, "uplink")) for name, group in self.devices.items()},
+            edges={name: replace(group, **changed(group, "uplink", "wan")) for name, group in self.edges.items()},
+        )
+
+    def usual_nodes(self) -> Topology:
+        """The same with one usual device and one usual edge."""
+        edge = msgspec.structs.replace(self.edge, handover=None)
+        return msgspec.structs.replace(self, edge=edge, num_devices=1, num_edges=1, devices={}, edges={}, routing=None)
+
+    # ------------------------------------------------------------ all nodes
+
     @property
     def silence_s(self) -> float:
         """Silence after which another node counts as lost."""
@@ -203,7 +380,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The topology for profiles: one device and one edge, all models in memory, and no cache, filter, predictor or hand-over."""
         plain = {"cache": None, "filter": None, "difficulty": False, "handover": None, "model_memory_bytes": None}
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
-        return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud, num_devices=1, num_edges=1, distribute=False)
+        return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud, distribute=False)
 
     def without_sharing(self) -> Topology:
         """The same with one tenant and no batches on every tier."""
@@ -233,7 +410,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 lines.append(f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference")
             if tier.batching.max_batch > 1 and tier.emulated:
                 lines.append(f"{name}: time of batches MODELLED, {_batch_model(tier.batching)} of a run's time paid once for all its rows")
-        for label, link in (("uplink", self.uplink), ("wan", self.wan), ("neighbour", self.neighbour)):
+        for node, group in (*self.devices.items(), *self.edges.items()):
+            if group.time_factor != 1:
+                lines.append(f"{node}: EMULATED, computations take {group.time_factor:g} times as long as on the usual machine of its tier")
+        for label, link in self.links.items():
             if link.emulated and (label != "neighbour" or self.num_edges > 1):
                 delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
                 lines.append(f"{label}: EMULATED, {link.rate.describe()}, {delay}" + (f", loss {link.loss * 100:g} %" if link.loss else ""))
@@ -246,12 +426,18 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return lines
 
 
+_USUAL_DEVICE, _USUAL_EDGE = DeviceGroup(), EdgeGroup()
+
+
 def _batch_model(batching: BatchingConfig) -> str:
     return "the measured share" if batching.fixed_fraction is None else f"{batching.fixed_fraction:.0%}"
 
 
 def without_emulation(topology: Topology) -> Topology:
     """The same tiers and links, none of them slowed down or delayed."""
-    real = {tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")}
-    links = {link: msgspec.structs.replace(getattr(topology, link), emulated=False) for link in ("uplink", "wan", "neighbour")}
-    return msgspec.structs.replace(topology, **real, **links)
+    real: dict[str, object] = {
+        tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")
+    }
+    for key in ("devices", "edges"):
+        real[key] = {name: msgspec.structs.replace(group, time_factor=1.0) for name, group in getattr(topology, key).items()}
+    return msgspec.structs.replace(topology, **real).with_links(lambda _, link: msgspec.structs.replace(link, emulated=False))

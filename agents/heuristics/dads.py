@@ -30,7 +30,7 @@ class Dads(Rule):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, or the longest stages at heavy load."""
-        stages = np.stack(np.broadcast_arrays(self._cuts.device_s, self._cuts.sending_s(raw), self._cuts.edge_s))
+        stages = np.stack(np.broadcast_arrays(*self._cuts.computing_s(raw), self._cuts.sending_s(raw)))
         total_s = stages.sum(axis=0)
         longest_s = stages.max(axis=0)
         of_fastest = np.take_along_axis(longest_s, total_s.argmin(axis=0)[None], axis=0)

@@ -34,7 +34,8 @@ class Edgent(Rule):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for each deeper exit."""
-        latency_s = self._cuts.device_s + self._cuts.edge_s + self._cuts.sending_s(raw)
+        device_s, edge_s = self._cuts.computing_s(raw)
+        latency_s = device_s + edge_s + self._cuts.sending_s(raw)
         return in_time_first(latency_s, raw.deadline_s, self._exits_after)
 
 

@@ -38,7 +38,8 @@ class Neurosurgeon(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted latencies."""
         cuts = self._cuts
-        return cuts.device_s + cuts.edge_s + cuts.sending_s(raw) + cuts.leaves_device * raw.edge_backlog_s
+        device_s, edge_s = cuts.computing_s(raw)
+        return device_s + edge_s + cuts.sending_s(raw) + cuts.leaves_device * raw.edge_backlog_s
 
 
 class NeurosurgeonExtended(Greedy):

@@ -57,6 +57,11 @@ class Cuts:
         self._per_file_byte = (cost_model.mixture @ cost_model.per_file_byte["uplink_bytes"])[:, None]
         self._mean_file_bytes = cost_model.files.mean_bytes if cost_model.files is not None else 0.0
 
+    def computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
+        """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
+        edge, device = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
+        return self.device_s * device, self.edge_s * edge
+
     def sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate; of a picture file, those of its own size."""
         input_bytes = raw.input_bytes

@@ -26,10 +26,10 @@ def first_paragraph(docstring: str | None) -> str:
 
 
 def field_docstrings(kind: type) -> dict[str, str]:
-    """Name -> first paragraph of the string below the field, for the fields of one class that have one."""
+    """Name -> first paragraph of the string below the field, for the fields of a class and of its bases in the same module."""
     (definition,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(definition, ast.ClassDef)
-    found = {}
+    found = {name: text for base in kind.__bases__ if base.__module__ == kind.__module__ for name, text in field_docstrings(base).items()}
     for field, below in zip(definition.body, definition.body[1:], strict=False):
         if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant):
             found[ast.unparse(field.target)] = first_paragraph(below.value.value)

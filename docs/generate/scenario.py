@@ -111,7 +111,8 @@ def scenario_tables() -> dict[type, Table]:
         meanings = field_docstrings(kind.cls)
         for field in _written(kind):
             for member, is_item in _structs(field.type):
-                visit(f"{path}.{field.encode_name}".lstrip("."), meanings.get(field.name, ""), member, is_item)
+                named = ".NAME" if isinstance(field.type, inspect.DictType) else ""
+                visit(f"{path}.{field.encode_name}{named}".lstrip("."), meanings.get(field.name, ""), member, is_item)
 
     scenario = inspect.type_info(Scenario)
     assert isinstance(scenario, inspect.StructType)
@@ -148,7 +149,8 @@ def _section(found: Table) -> list[str]:
         parts.append(found.meaning)
     if found.also:
         verb = "has" if len(found.also) == 1 else "have"
-        parts.append(f"{' and '.join(f'`[{path}]`' for path in found.also)} {verb} the same keys.")
+        *others, last = (f"`[{path}]`" for path in found.also)
+        parts.append(f"{', '.join(others)}{' and ' * bool(others)}{last} {verb} the same keys.")
     rows = [(f"`{key.name}`", *key[1:]) for key in keys_of(found)]
     return [*parts, table(("key", "meaning", "unit", "default", "allowed"), rows)]
 
@@ -163,6 +165,8 @@ def _structs(kind: inspect.Type) -> Iterator[tuple[inspect.StructType, bool]]:
                 yield from _structs(member)
         case inspect.VarTupleType(item_type=item):
             yield from ((found, True) for found, _ in _structs(item))
+        case inspect.DictType(value_type=value):
+            yield from _structs(value)
 
 
 def _default(field: inspect.Field) -> str:
@@ -201,6 +205,8 @@ def _allowed(kind: inspect.Type) -> str:
             return f"array of {_allowed(item)}"
         case inspect.TupleType(item_types=types):
             return f"array of {len(types)}, each {_allowed(types[0])}"
+        case inspect.DictType(value_type=inspect.StructType() as value):
+            return _allowed(value)
         case inspect.DictType():
             return "table"
         case inspect.StrType():

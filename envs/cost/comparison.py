@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import msgspec
-
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import OutcomeQuantities, price
@@ -52,6 +50,7 @@ class RequestComparer:
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         if observation.tensor_bytes:
             expected = [own_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
+        expected = [own_s * node.time_factor for own_s, node in zip(expected, observation.nodes, strict=True)]
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)
         if ended.status == "deadline":
@@ -93,7 +92,7 @@ class RequestComparer:
 
     def _predictor(self, decision: Decision | None) -> Predictor | None:
         """A predictor of this decision alone, so that the size of the cost model does not matter; None for an unknown decision."""
-        if decision is None or (decision := msgspec.structs.replace(decision, tau=None)) not in self.cost_model:
+        if decision is None or (decision := decision.candidate()) not in self.cost_model:
             return None
         if decision not in self._predictors:
             if len(self._predictors) >= MAX_PREDICTORS:

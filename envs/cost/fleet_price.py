@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S
+from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
@@ -28,6 +28,7 @@ class FleetPrice:
     """Prices of a cost model's D decisions.  `factors` [4, N] or [4, 1] are the fields of FleetFactors."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
+        self._cost_model = cost_model
         objective = cost_model.objective
         edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
         self._prices = (objective.latency_per_s * np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s])).astype(dtype)
@@ -39,6 +40,8 @@ class FleetPrice:
         """[D, N] the price of the time that other devices lose."""
         jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention, MAX_COUNT) * factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
+        if (machines := machine_factors(self._cost_model, raw)) is not None:
+            jobs[0] *= machines[2]
         prices: FloatArray = self._prices @ jobs.astype(self._prices.dtype)
         return prices
 

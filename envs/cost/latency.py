@@ -13,17 +13,21 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray
-from drlctl.runtime.messages import TIERS
+from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray, RawState
+from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",
+    "edge_time": "the time factor of the route's edge",
+    "device_time": "that of the device",
+    "squared_edge": "arrival_rate_per_s * the edge's load factor^2; see `machine_factors`",
+    "squared_device": "the same for the device",
     "cloud_busy": "1 if the cloud has a backlog, else 0",
-    "edge_busy": "the same for the edge",
+    "edge_busy": "the same for the edge, times its time factor",
     "device_busy": "the same for the device",
-    "arrivals_edge": "arrival_rate_per_s * edge_left",
-    "arrivals_device": "arrival_rate_per_s * device_backlog_s",
+    "arrivals_edge": "arrival_rate_per_s * edge_left * its load factor",
+    "arrivals_device": "arrival_rate_per_s * device_backlog_s * its load factor",
     "arrivals_uplink": "arrival_rate_per_s * uplink_pace * uplink_queue",
     "arrivals_pace": "arrival_rate_per_s * uplink_pace^2",
     "wan_queue": "seconds until the outstanding bytes have been sent on the wan",
@@ -89,6 +93,10 @@ class Inputs:
         self._low = np.repeat(low, num, axis=1).astype(dtype)
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
+        self._times = self._span("edge_time", "device_time")
+        self._squared = self._span("squared_edge", "squared_device")
+        self.has_machines = False
+        """Whether the states have other machines than the cost model."""
         self._raw = self._span(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._span("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._span("cloud_busy", "device_busy")
@@ -111,8 +119,8 @@ class Inputs:
         self._means = self._span("mean_uplink_rate_bytes_per_s", "recent_gap_s")
         self._log_means = self._span("mean_uplink_log_rate", "log_recent_gap")
 
-    def fill(self, matrix: FloatArray) -> None:
-        """Compute the rows from N raw states, `RawState.matrix` [fields, N]."""
+    def fill(self, matrix: FloatArray, factors: FloatArray | None = None) -> None:
+        """Compute the rows from N raw states, `RawState.matrix` [fields, N]. `factors`: the result of `machine_factors`."""
         np.minimum(matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
         np.copyto(self._left, self._backlogs)
@@ -125,6 +133,15 @@ class Inputs:
         np.multiply(self._queue_then_pace, self._scratch, out=self._arrivals_queue_then_pace)
         np.log(self._rates, out=self._log_rates)
         np.log(self._means, out=self._log_means)
+        np.copyto(self._squared, self._arrivals)
+        if factors is not None:
+            self._times[:] = factors[:2]
+            self._busy[1:] *= self._times
+            self._arrivals_edge_then_device *= factors[2:]
+            self._squared *= factors[2:] ** 2
+        elif self.has_machines:
+            self._times[:] = 1.0
+        self.has_machines = factors is not None
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row of that name, [N]."""
@@ -133,6 +150,19 @@ class Inputs:
 
     def _span(self, first: str, last: str) -> FloatArray:
         return self.rows[INPUT[first] : INPUT[last] + 1]
+
+
+def machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray | None:
+    """[4, N]: the time factors of edge and device, then their load factors; None for the machines of the cost model.
+
+    A request adds its load factor times as much to a node's backlog as the cost model says.
+    """
+    if raw.machines is None:
+        return None
+    times = np.clip(raw.machines[:2], 1 / MAX_COUNT, MAX_COUNT)
+    usual = np.array([[cost_model.cores("edge").number], [cost_model.cores("device").number]])
+    cores = raw.machines[2:]
+    return np.concatenate([times, times * usual / np.where(cores > 0, cores, usual)])
 
 
 def linear_terms(cost_model: CostModel) -> FloatArray:
@@ -155,9 +185,9 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
         **_times(cost_model, column, row, fixed=1.0),
         "uplink_s": column["uplink_bytes"] * row["uplink_pace"],
         "wan_s": column["wan_bytes"] * row["wan_pace"],
-        "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["arrival_rate_per_s"],
+        "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["squared_device"],
         "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_pace"],
-        "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["arrival_rate_per_s"],
+        "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
     }
     return np.stack([terms[name] for name in LINEAR])
 
@@ -177,9 +207,9 @@ def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatA
         **_times(cost_model, change, row, fixed=0.0),
         "uplink_s": change["uplink_bytes"] * row["uplink_pace"],
         "wan_s": change["wan_bytes"] * row["wan_pace"],
-        "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["arrival_rate_per_s"]),
+        "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["squared_device"]),
         "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_pace"]),
-        "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["arrival_rate_per_s"]),
+        "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
     }
     return np.stack([terms[name] for name in LINEAR])
 
@@ -204,6 +234,11 @@ def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArra
     return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores("edge").load_factor
 
 
+def time_factor(model: CostModel, tier: Tier, row: _Columns | Inputs) -> FloatArray:
+    """How many times as long a computation takes on a tier as the cost model says: on another machine, and with one thread."""
+    return row["one" if tier == "cloud" else f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
+
+
 def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
     """The late terms and the latency, each [V, COLUMNS], in the order of a request's path.
 
@@ -213,7 +248,7 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     used = {name: flags > 0 for name, flags in uses_of(model).items()}
     one = row["one"]
     overheads = model.overheads
-    computing = {tier: column[f"{tier}_s"] * (one + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]) for tier in TIERS}
+    computing = {tier: column[f"{tier}_s"] * time_factor(model, tier, row) for tier in TIERS}
     at_uplink = computing["device"]
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + computing["edge"]

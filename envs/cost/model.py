@@ -212,9 +212,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return len(self.decisions)
 
     def find(self, decision: Decision) -> int:
-        """Index of a decision, whatever its tau.  Raises InvalidDecision for a decision that the cost model does not have."""
+        """Index of a decision, whatever its tau and route.  Raises InvalidDecision for a decision that the cost model does not have."""
         try:
-            return self._index[decision if decision.tau is None else msgspec.structs.replace(decision, tau=None)]
+            return self._index[decision.candidate()]
         except KeyError:
             raise InvalidDecision(
                 f"decision {decision.label()} of {decision.model!r} is not among the cost model's {self.num_decisions} decisions;"

@@ -42,7 +42,7 @@ import numpy.typing as npt
 from drlctl.envs.cost.buffers import BySize, Operand
 from drlctl.envs.cost.fleet_price import FleetPrice
 from drlctl.envs.cost.input_difficulty import ExitPathErrors
-from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, tensor_terms, uses_of
+from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, machine_factors, tensor_terms, time_factor, uses_of
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -54,7 +54,8 @@ BoolArray = npt.NDArray[np.bool_]
 
 CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 """The variables in which the expected quantities are linear: latency up to the deadline, sending time on the uplink, 1, predicted miss,
-the difference between the error probability for this input and the average, and the joules of the radio's promotion and tail."""
+the difference between the error probability for this input and the average, and further joules: of the radio's promotion and tail,
+and of a device that is slower than the usual one."""
 
 
 class ExpectedQuantities(NamedTuple):
@@ -165,6 +166,9 @@ class Predictor:
         self._without_uplink, self._without_wan = _without_links(cost_model)
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
+        device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
+        self._computing_joules = cost_model.compute_power.above_idle_joules(1.0) * device_s[:, :, None]
+        """[2, V, 1] of the usual device: for a file of mean size, and for each further byte."""
         self._exit_path_errors = ExitPathErrors(cost_model, self._dtype) if cost_model.difficulty else None
         self._exit_path_error = np.array(cost_model.expected_error, dtype)[:, None]
 
@@ -186,7 +190,8 @@ class Predictor:
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
-        timeline.inputs.fill(raw.matrix)
+        had_machines = timeline.inputs.has_machines
+        timeline.inputs.fill(raw.matrix, machine_factors(self.cost_model, raw))
         timeline.contended = raw if raw.contention is not None else None
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
@@ -207,6 +212,12 @@ class Predictor:
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
             joules = waking(self._radio, idle_s)[1] + waking(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.waking)
+        elif had_machines:
+            timeline.waking[:] = 0.0
+        if timeline.inputs.has_machines:
+            mean_joules, per_byte = self._computing_joules
+            joules = mean_joules if timeline.more_bytes is None else mean_joules + per_byte * timeline.more_bytes
+            timeline.waking += joules * (timeline.inputs["device_time"] - 1)
         if self._exit_path_errors is not None:
             timeline.error = self.exit_path_errors(raw)
             timeline.error_change[:] = 0.0 if timeline.error is None else (timeline.error - self._exit_path_error) * (1 - timeline.miss)
@@ -277,8 +288,7 @@ class Predictor:
         """The fields of Prediction for exit paths, [V, N]."""
         model = self.cost_model
         inputs = timeline.inputs
-        slower = {tier: 1 + (model.cores(tier).speedup - 1) * inputs[f"{tier}_busy"] for tier in TIERS}
-        compute = {f"{tier}_s": np.array(getattr(model, f"{tier}_s"))[:, None] * slower[tier] for tier in TIERS}
+        compute = {f"{tier}_s": np.array(getattr(model, f"{tier}_s"))[:, None] * time_factor(model, tier, inputs) for tier in TIERS}
         waits = np.diff(np.maximum.accumulate(timeline.late_s), axis=0, prepend=0.0)
         uplink_s = 2 * inputs["uplink_delay_s"] + model.overheads.uplink_s + model.result_bytes / model.uplink_down_bytes_per_s
         wan_s = 2 * inputs["wan_delay_s"] + model.overheads.wan_s + model.result_bytes / model.wan_down_bytes_per_s

@@ -90,6 +90,7 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 """Index of the queue price above the best candidate's (agents/heuristics/queue_price.py).  Minus this feature is the untrained logit."""
 
 _ERROR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("error")
+_COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 
 SCHEMA = "1"
 """Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
@@ -286,6 +287,9 @@ class Encoder:
             np.copyto(timeline.cost, _MASKED_COST, where=~mask.T)
         self._complete(timeline, limits)
         np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
+        if timeline.inputs.has_machines:
+            for tier, column in _COMPUTING_INDEX.items():
+                np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
         if timeline.error is not None:
             np.minimum(timeline.error.T, 1.0, out=candidates[:, :, _ERROR_INDEX])
 

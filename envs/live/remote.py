@@ -50,13 +50,13 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
 def on_running_nodes(scenario: Scenario) -> Scenario:
     """The scenario of `as_guest`, without emulation."""
     real = LinkConfig(emulated=False)
-    topology = replace(without_emulation(scenario.topology), uplink=real, wan=real, neighbour=real, stretch=1.0)
+    topology = replace(without_emulation(scenario.topology), stretch=1.0).with_links(lambda *_: real)
     return as_guest(replace(scenario, topology=topology))
 
 
 def as_guest(scenario: Scenario) -> Scenario:
     """The scenario with one device, and without what only nodes of its own can have: background load and a training job."""
-    topology = replace(scenario.topology, num_devices=1)
+    topology = replace(scenario.topology, num_devices=1, devices={})
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it can take time from services here
     background = BackgroundConfig(variant=scenario.background.variant)
     return replace(scenario, topology=topology, evaluation=evaluation, background=background, job=None, fit=FitJob())

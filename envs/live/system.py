@@ -43,7 +43,6 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.models.build import ensure_models
-from drlctl.runtime.node.config import node_name
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import find_codec
@@ -283,7 +282,7 @@ class LiveSystem:
             has_resumed = episode.resume(now_s)
             requests = list(iter(lambda: episode.take_request(now_s), None))
             background = list(iter(lambda: episode.take_background(now_s), None))
-        if has_resumed and (self.scenario.topology.uplink.emulated or self.scenario.topology.wan.emulated):
+        if has_resumed and any(link.emulated for link in self.scenario.topology.links.values()):
             self._send(self._device, to_frames(ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))))
         for due in requests:
             inputs = self._inputs(episode, due.number)
@@ -420,8 +419,8 @@ def launch_live(
         manifest = load_manifest(model_dirs[0])
         examples = load_sample(model_dirs[0], split)
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
-        for index in range(1, scenario.topology.num_devices):
-            address = nodes.addresses[node_name("device", index)]
+        for index, name in enumerate(scenario.topology.names("device")[1:], start=1):
+            address = nodes.addresses[name]
             other_devices.append(
                 LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile, waits=waits, index=index)
             )

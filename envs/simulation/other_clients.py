@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.runtime.node.config import node_name
-from drlctl.runtime.node.emulation import trace_name
-from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.topology import Topology, node_name
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.tcp_model import sent_at_s
 
@@ -14,12 +12,12 @@ from drlctl.runtime.transport.tcp_model import sent_at_s
 class OtherClients:
     """Those of one episode.  They have no requests, and each has an uplink with rates of its own, as on the nodes."""
 
-    def __init__(self, uplink: LinkConfig, num_clients: int, seed: int, zero_s: float) -> None:
+    def __init__(self, topology: Topology, num_clients: int, seed: int, zero_s: float) -> None:
         """`num_clients` includes the device with the requests."""
-        names = (trace_name("uplink", "device", node_name("device", index)) for index in range(1, num_clients))
-        drawn = (draw_rates(uplink.rate, seed, name, "up", zero_s) for name in names)
+        links = (topology.uplink_of(node_name("device", index), "edge") for index in range(1, num_clients))
+        drawn = (draw_rates(link.config.rate, seed, link.name, "up", zero_s) for link in links)
         self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
-        self._delay_s = uplink.delay_s
+        self._delay_s = topology.uplink.delay_s
 
     def last_arrival_s(self, num_bytes: float, at_s: float) -> float:
         """When the edge has all their updates, if they send them at `at_s`; -inf without other clients."""

@@ -68,10 +68,12 @@ def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> Backgro
 def episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
     """The scenario of a seed's episode, with all links emulated.  For the share `varied_share` of all seeds it is a variation."""
     measured = {"uplink": profile.uplink, "wan": profile.wan, "neighbour": IDEAL_LINK}
-    links = {name: link_in_force(getattr(scenario.topology, name), link) for name, link in measured.items()}
+    topology = scenario.topology.with_links(lambda kind, link: link_in_force(link, measured[kind]))
     if varied_share and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share:
         load = scenario.workload
-        links |= {name: _varied_link(links[name], load.deadline_s, rng) for name in ("uplink", "wan") if rng.random() < CHANGED}
+        topology = topology.with_links(
+            lambda kind, link: _varied_link(link, load.deadline_s, rng) if kind != "neighbour" and rng.random() < CHANGED else link
+        )
         if rng.random() < CHANGED:
             factor = _between(1 / LIGHTER, HEAVIER, rng)
             scenario = replace(
@@ -79,7 +81,7 @@ def episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_sha
             )
         if rng.random() < CHANGED:
             scenario = replace(scenario, background=with_edge_load(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
-    return replace(scenario, topology=replace(scenario.topology, **links))
+    return replace(scenario, topology=topology)
 
 
 def _varied_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) -> LinkConfig:

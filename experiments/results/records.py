@@ -43,6 +43,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     decision_label: str = ""
     placement: str = ""
     """Tiers that run stages, `device+edge`; empty without a decision."""
+    route: str = ""
+    """The edge that it was sent to; empty for none."""
     decided_by: DecidedBy = "nobody"
     decision_s: float | None = None
     """Time until the device had the decision, communication included.  In the simulator, the policy's computing time."""

@@ -86,6 +86,7 @@ class Annotator:
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
             placement=placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
+            route=outcome.route,
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
             decision_s=self._decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,

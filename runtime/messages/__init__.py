@@ -113,7 +113,17 @@ from drlctl.runtime.messages.secure_aggregation import (
     Survivors,
 )
 from drlctl.runtime.messages.site import JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
-from drlctl.runtime.messages.telemetry import JobView, LinkView, NodeTelemetry, NodeView, Observation, Speed, TenantBacklog, Trends
+from drlctl.runtime.messages.telemetry import (
+    JobView,
+    LinkView,
+    NodeTelemetry,
+    NodeView,
+    Observation,
+    RouteView,
+    Speed,
+    TenantBacklog,
+    Trends,
+)
 from drlctl.runtime.messages.training import (
     Contribution,
     Declined,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, NotNegative, Software, Status, Tier, Version, check_request_id
+from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
@@ -19,6 +19,8 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     sequence: int
     beside: bool = False
     """Sent by a node of the same tier, which may offload work to the receiver."""
+    sender: Name | None = None
+    """Its name, if the topology has named nodes. The receiver emulates the link of that name."""
 
 
 class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -159,6 +161,8 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
     """`in use`, `ready`, or why the device does not use it."""
     versions: dict[str, Version] = {}
     """Model -> its version on the edge; empty while the edge does not answer."""
+    num_sent: int = 0
+    """Requests that the device has sent there."""
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

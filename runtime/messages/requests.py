@@ -45,6 +45,9 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
     """Codec of the tensors on the links (runtime/transport/codecs)."""
     tau: int | None = None
     """Local steps per round for a training job that runs beside the requests; None: no change."""
+    route: str = ""
+    """Name of the edge through which the request goes; empty: the one that the device has chosen, which is in the observation.
+    If that edge is lost, the request may take another route."""
 
     def __post_init__(self) -> None:
         p, q = self.cuts
@@ -52,10 +55,14 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
             raise InvalidDecision(f"cuts must satisfy 0 <= p <= q, got p={p}, q={q}")
         if self.exit < 0:
             raise InvalidDecision(f"exit must be >= 0, got {self.exit}")
-        if len(self.model) > MAX_NAME_CHARS or len(self.variant) > MAX_NAME_CHARS or len(self.codec) > MAX_NAME_CHARS:
-            raise InvalidDecision(f"model, variant and codec names are at most {MAX_NAME_CHARS} characters long")
+        if max(len(self.model), len(self.variant), len(self.codec), len(self.route)) > MAX_NAME_CHARS:
+            raise InvalidDecision(f"model, variant, codec and route names are at most {MAX_NAME_CHARS} characters long")
         if self.tau is not None and self.tau < 1:
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
+
+    def candidate(self) -> Decision:
+        """The same without tau and route, as cost models have it."""
+        return self if self.tau is None and not self.route else msgspec.structs.replace(self, tau=None, route="")
 
     def label(self) -> str:
         """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last."""
@@ -316,6 +323,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
     next_version: Version = ""
     """The version of the model for the client's next request; empty if it is that of this one."""
+    route: str = ""
+    """The edge to which `decision` sent the request; empty for none."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):

@@ -73,6 +73,17 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Versions that it holds beside those, during a rollout."""
     mean_jobs: NotNegative = 0.0
     """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/peers/contention.py)."""
+    time_factor: Slowdown = 1.0
+    """Emulated: its computations take this many times as long as on the usual machine of its tier, for which `speeds` stand."""
+
+    def slowdown(self, version: str) -> float | None:
+        """That of the full model of this version in `speeds`; None if it is not measured."""
+        return self.speeds[version].slowdown if version in self.speeds else None
+
+    def time_factor_to(self, other: NodeTelemetry, version: str) -> float:
+        """How many times as long its computations take as on the usual machine that `other` reports."""
+        own, usual = self.slowdown(version), other.slowdown(version)
+        return self.time_factor * own / usual if own and usual else self.time_factor
 
     def lacks(self, model: str, version: str) -> bool:
         """Whether it has the model, but not in this version."""
@@ -91,6 +102,10 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     reachable: bool = True
     loaded: tuple[str, ...] = ()
     """Variants in memory, as in NodeTelemetry. The node loads or fetches others when a request first needs them."""
+    time_factor: NotNegative = 1.0
+    """Its computations take this many times as long as the policy's cost model says for its tier."""
+    cores: Count = 0
+    """Requests that it computes at the same time; 0: as in the cost model."""
 
 
 class LinkView(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +123,20 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
     mean_jobs: NotNegative = 0.0
     """Of a wan: recent mean number of requests that waited for it or were being sent."""
+
+
+class RouteView(msgspec.Struct, frozen=True, kw_only=True):
+    """The way through one edge, as the device sees it at a decision."""
+
+    name: str
+    """That of the edge."""
+    edge: NodeView
+    cloud: NodeView
+    uplink: LinkView
+    wan: LinkView
+    neighbours_load: NotNegative = 0.0
+    """As in Observation, like the next."""
+    contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
@@ -194,6 +223,10 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Size of the input if it is tensors, such as a camera's pixels, although the model takes picture files too; else 0."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     """Jobs of other devices on edge, wan and cloud (runtime/protocol/peers/contention.py)."""
+    route: str = ""
+    """The edge that the device's rule has chosen (runtime/routes.py). The fields above are those of this route."""
+    routes: tuple[RouteView, ...] = ()
+    """All routes, if the device has several. A decision may name any of them."""
 
     def __post_init__(self) -> None:
         if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):

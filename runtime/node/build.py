@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import StoredFile
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
@@ -52,7 +53,8 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     host_cores: int = 1
     """Cores that the node may use."""
     is_profiled: bool = False
-    """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator."""
+    """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator.
+    A device then also uses its edges without asking for their offers."""
     bytes_of: BytesOf = sealed_bytes
     read: ReadAnswer = read_answer
 
@@ -60,7 +62,7 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
 def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
     topology = config.topology
-    tier = topology.tier(config.tier)
+    tier = topology.machine(config.tier, config.name)
     node = NodeMachine(
         _identity(config, equipment),
         equipment.models,
@@ -77,10 +79,12 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         return ServerMachine(node, tier.handover, equipment.trusts, config.controller)
     if equipment.fallback is not None:
         equipment.fallback.check_version(next(iter(node.models)))
+    link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing_in_force != "home" else None
+    edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to) if node.peers.up else None
     return DeviceMachine(
         node,
         topology,
-        edges=EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts) if node.peers.up else None,
+        edges=edges,
         controller=config.controller,
         fallback=equipment.fallback,
         streams=Streams(tier.filter) if tier.filter is not None else None,
@@ -93,7 +97,14 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
     tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(equipment.models))
     slowdowns = [1.0 if equipment.is_profiled else one.slowdown_for(first.full_reference_s) for one in (tier, *above)]
-    up = config.topology.uplink if config.tier == "device" else config.topology.wan
+    slowdown = slowdowns[0] * config.topology.group(config.tier, config.name).time_factor
+    if slowdown < 1 and not equipment.is_profiled:
+        raise InvalidConfig(
+            f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which cannot be emulated;"
+            f" raise its time_factor or topology.{config.tier}.full_model_s"
+        )
+    kind = "uplink" if config.tier == "device" else "wan"
+    is_emulated = any(link.emulated for key, link in config.topology.links.items() if key.endswith(kind))
     beside = config.topology.neighbour
     return Identity(
         name=config.name,
@@ -101,10 +112,11 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         pid=os.getpid(),
         host=platform.node(),
         processor=equipment.processor,
-        slowdown=slowdowns[0],
-        has_emulated_link=(bool(config.above or config.finds_edges) and up.emulated) or (bool(config.neighbours) and beside.emulated),
-        has_fixed_times=tier.emulated or equipment.is_profiled,
-        cores=tier.cores_on(equipment.host_cores),
+        slowdown=slowdown,
+        time_factor=slowdown / slowdowns[0],
+        has_emulated_link=(bool(config.above or config.finds_edges) and is_emulated) or (bool(config.neighbours) and beside.emulated),
+        has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
+        cores=config.topology.machine(config.tier, config.name).cores_on(equipment.host_cores),
         max_waiting=tier.max_waiting,
         max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
@@ -118,12 +130,13 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
 
 def _peers(config: NodeConfig, equipment: Equipment) -> Peers:
     topology = config.topology
+    sender = config.name if topology.has_named_nodes else None
 
     def connect(target: Source, address: str) -> Connection:
-        return Connection(topology.telemetry_period_s, topology.silence_s, target, address.encode(), equipment.bytes_of)
+        return Connection(topology.telemetry_period_s, topology.silence_s, target, address.encode(), equipment.bytes_of, sender)
 
     up = None
     if config.above or config.finds_edges:
-        has_choice = len(config.above) > 1 or config.finds_edges
+        has_choice = (len(config.above) > 1 or config.finds_edges) and not equipment.is_profiled
         up = connect("up", "" if has_choice else config.above[0])
     return Peers(up, [connect("neighbour", address) for address in config.neighbours])

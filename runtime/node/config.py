@@ -12,7 +12,7 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import Fraction, NotNegative
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.topology import Topology, node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen
 
@@ -45,7 +45,7 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     upstream: str = ""
     """Address of the node above; empty for the topmost node."""
     other_edges: tuple[str, ...] = ()
-    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone."""
+    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone. With `topology.routing` it uses all."""
     discover: bool = False
     """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
     edges_in_keyring: bool = False
@@ -123,26 +123,22 @@ def load_node_config(path: Path) -> NodeConfig:
         raise InvalidConfig(f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}") from exc
 
 
-def node_name(tier: Tier, index: int) -> str:
-    """The first node of a tier has the tier's name, the next ones `edge-1`, `edge-2` and so on."""
-    return tier if index == 0 else f"{tier}-{index}"
-
-
-def edge_of(device: int, topology: Topology) -> int:
-    """The index of a device's edge. Devices are attached to the edges in turn."""
-    return device % topology.num_edges
-
-
 def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     """The nodes of a topology from the cloud down, with the settings of `device`. They name each other by names in place of addresses.
 
-    Edges are neighbours if the topology lets them offload work.
+    Edges are neighbours if the topology lets them offload work. Raises InvalidConfig if it names fewer than `num_devices` devices.
     """
-    edges = [node_name("edge", index) for index in range(device.topology.num_edges)]
+    topology = device.topology
+    if topology.devices and num_devices > topology.num_devices:
+        raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
+    edges = topology.names("edge")
     server = msgspec.structs.replace(device, controller="", bundle="", cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
     for name in edges:
-        neighbours = tuple(other for other in edges if other != name and device.topology.edge.handover is not None)
+        neighbours = tuple(other for other in edges if other != name and topology.edge.handover is not None)
         configs.append(msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud", neighbours=neighbours))
-    upstreams = {node_name("device", index): edges[edge_of(index, device.topology)] for index in range(num_devices)}
-    return configs + [msgspec.structs.replace(device, name=name, upstream=upstream) for name, upstream in upstreams.items()]
+    names = topology.names("device")[:num_devices] if topology.devices else [node_name("device", index) for index in range(num_devices)]
+    for index, name in enumerate(names):
+        home, *others = topology.edges_of(name, index)
+        configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))
+    return configs

@@ -10,17 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from drlctl.runtime.messages import EpisodeStarted, OfferQuery, Ping, ResumeEpisode, StartEpisode, Tier
+from drlctl.runtime.messages import EpisodeStarted, Offer, OfferQuery, Ping, ResumeEpisode, StartEpisode
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.events import ConnectionChanged, Received, RestartLinks, Send
 from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S
 from drlctl.runtime.protocol.peers.table import Peer
-from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.topology import LinkConfig, NamedLink
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 from drlctl.runtime.transport.link_rates import check_rate
 from drlctl.runtime.transport.tcp_model import Line
 
-LINK_ABOVE = {"device": "uplink", "edge": "wan"}
 _BELOW = {"edge": "uplink", "cloud": "wan"}
 
 
@@ -28,6 +27,7 @@ _BELOW = {"edge": "uplink", "cloud": "wan"}
 class _Below:
     kind: str
     link: EmulatedLink
+    config: LinkConfig
     heard_at_s: float = 0.0
 
 
@@ -35,47 +35,74 @@ class EmulatedLinks:
     """The links of the node with this configuration. Raises InvalidConfig for an unreadable trace.
 
     `overheads_s`: link -> the runtime's own time for a payload, which a simulator adds before the way up and after the way down.
+    `shared`: the upward links of all nodes by name, in a simulator, where several devices can have the same.
     """
 
-    def __init__(self, config: NodeConfig, overheads_s: Mapping[str, float] | None = None) -> None:
+    def __init__(
+        self, config: NodeConfig, overheads_s: Mapping[str, float] | None = None, shared: dict[str, EmulatedLink] | None = None
+    ) -> None:
         self._config = config
         self._overheads_s = dict.fromkeys(("uplink", "wan", "neighbour"), 0.0) | dict(overheads_s or {})
-        self._above = LINK_ABOVE.get(config.tier, "")
-        self.up = self._outward(self._above) if self._above else None
-        """The link to the node above; None if it is real."""
-        self._beside = {address.encode(): link for address in config.neighbours if (link := self._outward("neighbour")) is not None}
+        self._above = "uplink" if config.tier == "device" else "wan"
+        topology = config.topology
+        known = shared if shared is not None else {}
+        self.up: EmulatedLink | None = None
+        """The link to the node above, and to all edges without a link of their own; None if it is real."""
+        self._to_edges: dict[bytes, EmulatedLink | None] = {}
+        """By the edge's name, and by its address once it has told its name."""
+        if config.tier == "device":
+            self.up = self._outward(topology.uplink_of(config.name, ""), known)
+            self._to_edges = {edge.encode(): self._outward(topology.uplink_of(config.name, edge), known) for edge in topology.names("edge")}
+        elif config.tier == "edge":
+            self.up = self._outward(topology.wan_of(config.name), known)
+        beside = NamedLink("neighbour" if config.name == config.tier else f"neighbour:{config.name}", topology.neighbour)
+        self._beside = {address.encode(): link for address in config.neighbours if (link := self._outward(beside, {})) is not None}
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
-        for kind in (_BELOW.get(config.tier), "neighbour" if config.tier == "edge" else None):
-            if kind is not None and self._emulated(kind) is not None:
-                check_rate(getattr(config.topology, kind).down_rate)  # now, because the first link is made when a node connects
+        for kind in {"edge": ("uplink", "neighbour"), "cloud": ("wan",)}.get(config.tier, ()):
+            for sender in ("", *topology.devices, *topology.edges):
+                if (back := self._config_from(sender, kind)).emulated:
+                    check_rate(back.down_rate)  # now, because the first link is made when a node connects
 
-    def _emulated(self, kind: str) -> LinkConfig | None:
-        link: LinkConfig = getattr(self._config.topology, kind)
-        return link if link.emulated else None
+    def _config_from(self, sender: str, kind: str) -> LinkConfig:
+        topology = self._config.topology
+        if kind == "neighbour":
+            return topology.neighbour
+        return (topology.uplink_of(sender, self._config.name) if kind == "uplink" else topology.wan_of(sender)).config
 
-    def _outward(self, kind: str) -> EmulatedLink | None:
-        config = self._config
-        link = self._emulated(kind)
-        trace = trace_name(kind, config.tier, config.name)
-        return EmulatedLink(link.rate, line_of(link), trace, "up", config.topology.telemetry_period_s) if link is not None else None
+    def _outward(self, link: NamedLink, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
+        if link.config.emulated and link.name not in known:
+            known[link.name] = EmulatedLink(
+                link.config.rate, line_of(link.config), link.name, "up", self._config.topology.telemetry_period_s
+            )
+        return known.get(link.name)
 
     def received(self, event: Received) -> None:
         """Note a message before the state machine handles it. A peer that pings or asks for an offer is a node."""
         message = event.message
+        if event.source == "up" and isinstance(message, Offer) and (name := message.name.encode()) in self._to_edges:
+            self._to_edges[event.peer] = self._to_edges[name]
         if event.source != "down" or not isinstance(message, Ping | OfferQuery):
             return
-        if event.peer not in self._below:
+        sender = message.sender if isinstance(message, Ping) else None
+        if event.peer not in self._below or sender is not None:
             kind = "neighbour" if isinstance(message, Ping) and message.beside else _BELOW.get(self._config.tier)
-            if kind is None or (config := self._emulated(kind)) is None:
-                return
+            if kind is not None:
+                self._connect(event, kind, self._config_from(sender or "", kind))
+        if (below := self._below.get(event.peer)) is not None:
+            below.heard_at_s = event.at_s
+
+    def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
+        below = self._below.get(event.peer)
+        if not config.emulated:
+            self._below.pop(event.peer, None)
+        elif below is None or below.config is not config:
             # nodes that reconnect have new ids, so old ones would accumulate
             self._below = {peer: one for peer, one in self._below.items() if event.at_s - one.heard_at_s < FORGOTTEN_AFTER_S}
             link = EmulatedLink(config.down_rate, line_of(config), kind, "down", self._config.topology.telemetry_period_s)
             link.restart(*self._episode)
-            self._below[event.peer] = _Below(kind, link)
-        self._below[event.peer].heard_at_s = event.at_s
+            self._below[event.peer] = _Below(kind, link, config)
 
     def arrives_at_s(self, send: Send, at_s: float) -> float:
         """When a message that is sent now arrives; now if its link is real, and for the messages that start or resume an episode."""
@@ -91,16 +118,23 @@ class EmulatedLinks:
             return at_s
         if not send.num_bytes:
             return link.send_control(at_s)
-        return link.send_payload(send.request_id, send.num_bytes, at_s + self._overheads_s[self._above if link is self.up else "neighbour"])
+        return link.send_payload(
+            send.request_id, send.num_bytes, at_s + self._overheads_s[self._above if send.target == "up" else "neighbour"]
+        )
 
     def _link_to(self, target: str, peer: bytes) -> EmulatedLink | None:
-        return self.up if target == "up" else self._beside.get(peer) if target == "neighbour" else None
+        return self._to_edges.get(peer, self.up) if target == "up" else self._beside.get(peer) if target == "neighbour" else None
 
     def restart(self, start: RestartLinks) -> None:
         """A client's messages follow the traces of its new episode."""
         self._episode = (start.seed, start.zero_s)
         below = self._below.get(start.below)
-        for link in (self.up, below.link if below is not None else None, *map(self._beside.get, start.neighbours)):
+        for link in {
+            self.up,
+            *self._to_edges.values(),
+            below.link if below is not None else None,
+            *map(self._beside.get, start.neighbours),
+        }:
             if link is not None:
                 link.restart(start.seed, start.zero_s, start.client)
 
@@ -113,11 +147,6 @@ class EmulatedLinks:
             and peer.connection.next_tick_at_s <= at_s
             and link.is_moving(self._config.topology.silence_s, at_s)
         ]
-
-
-def trace_name(kind: str, tier: Tier, node: str) -> str:
-    """The name of a node's traces on a kind of link. Each node has its own."""
-    return kind if node == tier else f"{kind}:{node}"
 
 
 def line_of(link: LinkConfig) -> Line:

@@ -195,7 +195,7 @@ def _exit_reason(returncode: int) -> str:
 
 
 class RunningNodes:
-    """The running nodes of a topology by name (`node_name`). Leaving its `with` block stops them all."""
+    """The running nodes of a topology by name. Leaving its `with` block stops them all."""
 
     def __init__(self, entry: str = "drlctl.runtime.node", logs: Path | None = None) -> None:
         """`logs`: folder for their logs; None: temporary files."""
@@ -216,13 +216,16 @@ class RunningNodes:
 
     @property
     def device_address(self) -> str:
-        """Address for clients."""
-        return self.addresses["device"]
+        """Address of the first device, for clients."""
+        return self._first("device")
 
     @property
     def edge_address(self) -> str:
         """Address of the first edge, for devices and neighbours."""
-        return self.addresses["edge"]
+        return self._first("edge")
+
+    def _first(self, tier: str) -> str:
+        return next(self.addresses[name] for name, config in self._configs.items() if config.tier == tier)
 
     @property
     def pids(self) -> dict[str, int]:
@@ -230,8 +233,9 @@ class RunningNodes:
         return {name: process.pid for name, process in self.processes.items()}
 
     def start(self, config: NodeConfig, above: str = "") -> None:
-        """Start one more node below the node `above`. Raises SystemFailure."""
-        config = msgspec.structs.replace(config, upstream=self.addresses.get(above, ""))
+        """Start one more node below the node `above`. Its `other_edges` may be names. Raises SystemFailure."""
+        other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
+        config = msgspec.structs.replace(config, upstream=self.addresses.get(above, ""), other_edges=other_edges)
         self.processes[config.name] = process = launch_node(config, self.directory, self._entry, self._logs)
         self.addresses[config.name] = str(process.ready["address"])
         self.upstreams[config.name] = above
@@ -289,13 +293,18 @@ def launch_nodes(
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
     `logs` as in RunningNodes. If the topology predicts difficulty, the predictor of the first model is fitted unless it exists.
     `released`: all nodes take their models from the releases of `controller`, in place of the folders.
-    Raises InvalidConfig for more than MOST_DEVICES, and SystemFailure if a node does not start, after stopping the others.
+    Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
     """
     if min(num_devices, topology.num_devices) > MOST_DEVICES:
         raise InvalidConfig(
             f"each device is a process on this host, so at most {MOST_DEVICES} run live, got {num_devices};"
             " lower topology.num_devices, or use `drlctl evaluate --simulated`"
         )
+    for name, group in topology.devices.items():
+        if group.per_cell > 1:
+            raise InvalidConfig(
+                f"live devices cannot share an emulated link; remove topology.devices.{name}.per_cell, or use `--simulated`"
+            )
     if topology.device.difficulty:
         ensure_difficulty(model_dirs[0])
     nodes = RunningNodes(entry, logs)

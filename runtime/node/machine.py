@@ -82,7 +82,7 @@ class NodeMachine:
         self.releases = Releases(release or HeldRelease(None, models.in_use), self.use)
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
-        self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores)
+        self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
         self._providers: dict[str, tuple[str, ...]] = {}
         self._episodes = EpisodeStarts(peers, downstream)
         self._notes = StateNotes()
@@ -239,7 +239,7 @@ class NodeMachine:
         peer.connection.forget_transfers()
         if peer is self.peers.above:
             out += self.training.on_upstream_lost(at_s)
-        elif peer.is_neighbour:
+        else:
             self._episodes.lost(peer.name)
             out += self._episodes.answer()
         for task in list(peer.held.values()):
@@ -250,7 +250,8 @@ class NodeMachine:
     def _on_undelivered(self, event: events.Undelivered) -> list[Effect]:
         self.counters[f"undelivered_{event.target}"] += 1
         if event.target == "up" and self.peers.up is not None:
-            self.peers.up.forget(event.request_id)
+            holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
+            (self.peers.up if holder is None else holder.connection).forget(event.request_id)
             if event.request_id >= 0 and client_of(event.request_id) == NOBODY:
                 return [*self.training.on_undelivered(event.request_id, event.at_s)]
         for peer in self.peers.active:
@@ -294,7 +295,11 @@ class NodeMachine:
 
     def telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable nodes above."""
-        own = messages.NodeTelemetry(
+        return (self.own_telemetry(at_s), *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
+
+    def own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
+        """The node's report about itself."""
+        return messages.NodeTelemetry(
             tier=self.identity.tier,
             backlog_s=self.scheduler.backlog_s(at_s),
             num_waiting=self.scheduler.num_waiting,
@@ -308,8 +313,8 @@ class NodeMachine:
             cores=self.identity.cores,
             speeds=self._own_speeds.speeds,
             mean_jobs=mean_jobs(self.down.jobs, at_s),
+            time_factor=self.identity.time_factor,
         )
-        return (own, *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
 
     @property
     def speeds(self) -> tuple[messages.NodeTelemetry, ...]:

@@ -214,7 +214,7 @@ class Pipeline:
     # ------------------------------------------------------------ the stages of other nodes
 
     def _pass_up(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> list[Effect]:
-        above = self.peers.above
+        above = self.peers.of(task)
         if above is None or not above.connection.takes_work:
             return [Lost(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}")]
         version = task.hosted.version
@@ -230,7 +230,7 @@ class Pipeline:
 
     def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long for the link to the node above."""
-        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(task.hosted, decision)
+        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(task.hosted, decision, up)
         return refusal_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:

@@ -88,7 +88,7 @@ class NodeLoop:
         self._num_stops = 0
         self._next_memory_s = 0.0
         self._links = EmulatedLinks(config)
-        tier = config.topology.tier(config.tier)
+        tier = config.topology.machine(config.tier, config.name)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys, config.insecure))
             self._waker = stack.enter_context(closing(Waker()))
@@ -115,7 +115,7 @@ class NodeLoop:
             self._permissions = Permissions(config.tier, {file.sha256 for file in equipment.manifests.values()}, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
-            emulated = identity.slowdown if identity.slowdown > 1 else None
+            emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
             self._meter = stack.enter_context(closing(SpeedMeter(self._engines, wake, emulated=emulated, may_measure=provision.in_memory)))
             self._meter.measure_all()
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))

@@ -219,7 +219,7 @@ class ServerMachine:
         version = task.hosted.version
         expected_s = node.scheduler.expected_s(task.hosted, decision)
         there_s = {
-            peer.name: peer.finish_s(task.payload, expected_s, node.identity.tenancy.lane(task.tenant), at_s)
+            peer.name: peer.answer_s(task, expected_s, node.speeds[0], node.identity.tenancy.lane(task.tenant), at_s)
             for peer in node.peers.neighbours
             if peer.connection.other_version(task.model, version, with_cloud=stop < manifest.end(decision)) is None
         }

@@ -352,9 +352,9 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             edge_lookup_s_per_byte=self.edge_lookup_s_per_byte * edge,
         )
 
-    def cores(self, topology: Topology, tier: Tier) -> Cores:
-        """The cores of a tier: those that the topology gives it, or else those that were measured."""
-        config = topology.tier(tier)
+    def cores(self, topology: Topology, tier: Tier, node: str = "") -> Cores:
+        """The cores of a tier's usual machine, or of one node: those that the topology gives it, or else those that were measured."""
+        config = topology.machine(tier, node)
         measured = self.machines[tier].cores if tier in self.machines else Cores()
         number = config.cores_on(measured.number)
         return Cores(number, min(measured.speedup, config.threads_on(measured.number)))

@@ -31,7 +31,7 @@ class EpisodeStarts:
         self._starts: dict[int, _Start] = {}
 
     def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:
-        """Restart the client's emulated links, and forward the start to the node above and to the reachable neighbours.
+        """Restart the client's emulated links, and forward the start to the node above and to all other reachable peers.
 
         A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
         Devices that start the same episode together share one measurement of the links, so that a fleet does not fill them with probes.
@@ -62,6 +62,7 @@ class EpisodeStarts:
 
     def _onward(self, client: KnownClient) -> list[Connection]:
         connections = [self._peers.up] if self._peers.up is not None else []
+        connections += [peer.connection for peer in self._peers.further if peer.connection.is_reachable]
         if not self._down.is_beside(client.peer):
             connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
         return connections
@@ -78,8 +79,10 @@ class EpisodeStarts:
             start.awaited.discard(node)
 
     def answer(self) -> list[Instruction]:
-        """EpisodeStarted for each client whose episode all nodes have started, once the upward link has been measured again."""
+        """EpisodeStarted for each client whose episode all nodes have started, once the upward links have been measured again."""
         if not self._starts or (self._peers.up is not None and not self._peers.up.estimate.is_current):
+            return []
+        if any(peer.connection.is_reachable and not peer.connection.estimate.is_current for peer in self._peers.further):
             return []
         ready = [start for start in self._starts.values() if not start.awaited]
         for start in ready:

@@ -25,6 +25,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     processor: str = ""
     slowdown: float
     """1 on real hosts; more on emulated tiers."""
+    time_factor: float = 1.0
+    """The part of `slowdown` by which it differs from the usual machine of its tier."""
     has_emulated_link: bool = False
     """For its status only."""
     has_fixed_times: bool = False
@@ -40,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     fixed_fractions: dict[str, dict[str, float]] = {}
     """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches."""
     slowdowns_above: tuple[float, ...] = ()
-    """Slowdowns of the tiers above, nearest first."""
+    """Slowdowns of the usual machines of the tiers above, nearest first."""
     instance: str = ""
     """Random digits that tell this process from all others; empty: its name does."""
 

@@ -76,6 +76,8 @@ class Task:
     """Size of the payload with which it arrived."""
     decision: Decision | None = None
     """None on a device before the decision."""
+    route: bytes | None = None
+    """Address of the edge that a device has chosen for it; None: whichever node is above when it is sent."""
     state: State = "ready"
 
     inspected_at_s: float = 0.0

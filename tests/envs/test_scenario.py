@@ -236,3 +236,53 @@ def test_a_wrong_setting_is_refused(setting: str, message: str) -> None:
     """The error says what is expected."""
     with pytest.raises(InvalidConfig, match=message):
         load_scenario("calm", settings=[setting])
+
+
+NAMED = """
+extends = "grocery"
+[topology.devices.old]
+count = 3
+per_cell = 2
+[topology.devices.new]
+edges = ["box"]
+[topology.edges.rack]
+uplink = { rate = { kind = "trace", path = "%s" } }
+[topology.edges.box]
+count = 2
+"""
+
+
+def test_nodes_and_links_by_name(tmp_path: Path) -> None:
+    (tmp_path / "site.toml").write_text(NAMED % "trace.jsonl")
+    scenario = load_scenario(tmp_path / "site.toml")
+    topology = scenario.topology
+    assert (topology.names("device"), topology.names("edge")) == (("old", "old-1", "old-2", "new"), ("rack", "box", "box-1"))
+    assert (topology.edges_of("old-1", 1), topology.edges_of("new", 3)) == (("box", "box-1", "rack"), ("box",))
+    links = [topology.uplink_of(*ends).name for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))]
+    assert links == ["uplink:old", "uplink:old", "uplink:old-2", "uplink:old-1:rack"]
+    assert topology.edges["rack"].uplink.rate.path == str(tmp_path / "trace.jsonl")
+    assert scenario.topology_digest() == load_scenario("grocery").topology_digest(), "it needs no profile of its own"
+    assert load_scenario(tmp_path / "site.toml", settings=["topology.edges.box.count=1"]).topology.num_edges == 2
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("topology.num_devices=16", "names 4 nodes, but num_devices is 16"),
+        ("topology.edges.old.count=1", "'old' is taken"),
+        ("topology.edges.box-1.count=1", "'box-1' is taken"),
+        ("topology.edges.Big.count=1", "small letters"),
+        ("topology.edges.box.count=16", "num_edges must be"),
+        ('topology.devices.new.edges=["rak"]', "expected different ones of rack, box, box-1, got rak"),
+    ],
+)
+def test_wrong_names_are_refused(tmp_path: Path, setting: str, message: str) -> None:
+    (tmp_path / "site.toml").write_text(NAMED % "trace.jsonl")
+    with pytest.raises(InvalidConfig, match=message):
+        load_scenario(tmp_path / "site.toml", settings=[setting])
+
+
+def test_the_trace_of_a_named_link_must_be_allowed_too(tmp_path: Path) -> None:
+    (tmp_path / "site.toml").write_text(NAMED % "/etc/passwd")
+    with pytest.raises(NotAllowed, match="outside its folder"):
+        load_scenario(tmp_path / "site.toml")

@@ -36,6 +36,7 @@ from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import DevicePolicy
+from drlctl.runtime.routes import Routing
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
@@ -123,6 +124,7 @@ def device_of(
     compute_power: ComputePower,
     radio_power: RadioPower,
     edges: tuple[Sequence[str], Callable[[str], bool]] | None = None,
+    routing: Routing = "home",
     **options: Any,
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
@@ -130,9 +132,14 @@ def device_of(
     release = options.pop("release", None) or HeldRelease(None, models.in_use, options.pop("policy", None))
     node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
-        max_in_flight=max_in_flight, decision_budget_s=decision_budget_s, compute_power=compute_power, radio_power=radio_power
+        max_in_flight=max_in_flight,
+        decision_budget_s=decision_budget_s,
+        compute_power=compute_power,
+        radio_power=radio_power,
+        routing=routing,
     )
-    choice = EdgeChoice(identity.name, models.versions, node.peers, *edges) if edges is not None else None
+    link_to = None if routing == "home" else lambda edge: "uplink"
+    choice = EdgeChoice(identity.name, models.versions, node.peers, *edges, link_to) if edges is not None else None
     return DeviceMachine(node, topology, edges=choice, **options)
 
 

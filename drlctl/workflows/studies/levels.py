@@ -22,8 +22,8 @@ from drlctl.runtime.files import write_json
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.node.config import node_name
 from drlctl.runtime.progress import Progress, between, silent
+from drlctl.runtime.topology import node_name
 from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.export import check_servable, export_job, share_references
 from drlctl.workflows.jobs.fit_checks import check_jobs

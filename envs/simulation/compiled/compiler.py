@@ -11,7 +11,8 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from drlctl.envs.simulation.compiled import device, events, hops, local_steps, loop, observation, servers, state, workers
+from drlctl.envs.simulation.compiled import device, events, hops, local_steps, loop, observation, routing, servers, state, workers
+from drlctl.runtime import routes
 from drlctl.runtime.energy import radio
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.protocol import admission
@@ -22,8 +23,8 @@ from drlctl.runtime.transport import rate_filter, tcp_model
 log = logging.getLogger(__name__)
 
 MODULES = (
-    *(loop, device, servers, observation, local_steps, hops, workers, events, state),
-    *(admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, tcp_model, trends),
+    *(loop, device, servers, observation, routing, local_steps, hops, workers, events, state),
+    *(admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, routes, tcp_model, trends),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}

@@ -19,10 +19,11 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
+from drlctl.runtime import routes
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, waking
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.node.device.decider import RETRIES_PER_REQUEST
-from drlctl.runtime.node.device.observer import SAFETY
+from drlctl.runtime.node.device.routes import SAFETY
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
@@ -65,10 +66,9 @@ def _new_request(world: World, node: int) -> SimulatedRequest:
     request.num_users = 1
     request.number = world.devices[node].num_arrived
     world.devices[node].num_arrived += 1
-    for tier in range(len(request.nodes)):
-        request.nodes[tier] = node
-        node = world.nodes[node].above
+    request.nodes[DEVICE] = node
     request.backup_path = -1
+    request.hops[UPLINK] = world.nodes[node].first_hop
     request.is_decided = request.was_sent = request.is_answered = False
     request.is_held[UPLINK] = request.is_held[WAN] = False
     request.hedge_at_s = math.inf
@@ -111,7 +111,10 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
         return
     node = request.nodes[DEVICE]
     demand = request.demand
-    uplink = world.hops[node]
+    uplink = world.hops[request.hops[UPLINK]]
+    if demand.top > DEVICE and world.nodes[node].num_hops > 1:
+        usual = world.devices[node].router.usual
+        routes.note_request(usual, hops.bytes_of(request, DEVICE), request.edge_s, hops.bytes_of(request, EDGE), demand.work_s[CLOUD])
     if demand.top > DEVICE:
         heartbeat.confirm_within(uplink.heartbeat, uplink.estimate, spare_s(world, request) / SAFETY, world.env.now_s)
     is_late = demand.top > DEVICE and _is_late_above(world, request)
@@ -126,7 +129,13 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
 def spare_s(world: World, request: SimulatedRequest) -> float:
     """The time that would be left if the device computed the whole network now."""
     env = world.env
-    return request.expires_at_s[DEVICE] - env.now_s - env.constants.device_only_s - _backlog_s(world, request)
+    return (
+        request.expires_at_s[DEVICE] - env.now_s - env.constants.device_only_s * _time_factor(world, request) - _backlog_s(world, request)
+    )
+
+
+def _time_factor(world: World, request: SimulatedRequest) -> float:
+    return world.nodes[request.nodes[DEVICE]].time_factor
 
 
 def _backlog_s(world: World, request: SimulatedRequest) -> float:
@@ -146,14 +155,14 @@ def _is_late_above(world: World, request: SimulatedRequest) -> bool:
     place = world.devices[node].first_open
     while place != NO_REQUEST:
         other = world.requests[place]
-        if follows_decision(other):
+        if follows_decision(other) and other.hops[UPLINK] == request.hops[UPLINK]:
             edge_s += other.demand.work_s[EDGE] / world.nodes[other.nodes[EDGE]].cores
             cloud_s += other.demand.work_s[CLOUD] / world.nodes[other.nodes[CLOUD]].cores
         place = other.following
     work_s = request.demand.work_s
     needed_s = work_s[DEVICE] + hops.remainder_s(world, DEVICE, request)
     slack_s = request.expires_at_s[DEVICE] - now_s - needed_s
-    lag_s = link_estimate.lag_s(world.hops[node].estimate, max(0.0, slack_s), now_s)
+    lag_s = link_estimate.lag_s(world.hops[request.hops[UPLINK]].estimate, max(0.0, slack_s), now_s)
     wait_s = 0.0
     if work_s[EDGE]:
         wait_s = max(wait_s, edge_s - (needed_s - work_s[EDGE] - work_s[CLOUD]) - lag_s)
@@ -166,7 +175,7 @@ def on_computed(world: World, request: SimulatedRequest) -> None:
     """The device has done its part of a request, and answers or sends it up."""
     if request.demand.top == DEVICE or request.backup_path >= 0:
         end(world, request, True)
-    elif not world.hops[request.nodes[DEVICE]].heartbeat.is_reachable:
+    elif not world.hops[request.hops[UPLINK]].heartbeat.is_reachable:
         _compute_backup(world, request)
     elif hops.send_work(world, DEVICE, request):
         _on_sent(world, request)
@@ -180,17 +189,19 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
     constants = env.constants
     node = request.nodes[DEVICE]
     device = world.devices[node]
-    uplink = world.hops[node]
+    uplink = world.hops[request.hops[UPLINK]]
     num_bytes = hops.bytes_of(request, DEVICE)
     sending_s = num_bytes / uplink.estimate.rate_bytes_per_s
     request.was_sent = True
     request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s + transmit(env, device, sending_s)
     if constants.hedge:
-        wait_s = link_estimate.until_sent_s(uplink.estimate, hops.transfers_of(world, node), env.now_s)
+        wait_s = link_estimate.until_sent_s(uplink.estimate, hops.transfers_of(world, request.hops[UPLINK]), env.now_s)
         wait_s += uplink.queue.backlog_s * request.demand.has_stages[EDGE]
         wait_s += uplink.above.cloud.backlog_s * (request.demand.has_stages[CLOUD] and uplink.above.reaches_cloud)
         expected_at_s = env.now_s + wait_s + hops.time_above_s(uplink, DEVICE, request)
-        request.hedge_at_s = hedging.hedge_at_s(expected_at_s, world.backups_s[-1], request.expires_at_s[DEVICE])
+        request.hedge_at_s = hedging.hedge_at_s(
+            expected_at_s, world.backups_s[-1] * _time_factor(world, request), request.expires_at_s[DEVICE]
+        )
         device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
 
@@ -207,7 +218,8 @@ def on_hedge_due(world: World, node: int) -> None:
             continue
         if request.hedge_at_s <= now_s:
             request.hedge_at_s = math.inf
-            if hedging.may_begin(_backlog_s(world, request), world.backups_s[-1], request.expires_at_s[DEVICE] - now_s):
+            backup_s = world.backups_s[-1] * _time_factor(world, request)
+            if hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - now_s):
                 _compute_backup(world, request)
         device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
@@ -215,9 +227,10 @@ def on_hedge_due(world: World, node: int) -> None:
 def _compute_backup(world: World, request: SimulatedRequest) -> None:
     env = world.env
     constants = env.constants
-    index = hedging.choose_backup(world.backups_s, _backlog_s(world, request), request.expires_at_s[DEVICE] - env.now_s)
+    factor = _time_factor(world, request)
+    index = hedging.choose_backup(world.backups_s, _backlog_s(world, request) / factor, (request.expires_at_s[DEVICE] - env.now_s) / factor)
     request.backup_path = constants.first_backup + index
-    work_s = world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes
+    work_s = factor * (world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes)
     if workers.offer_job(world, request.nodes[DEVICE], request.place, work_s, request.expires_at_s[DEVICE]):
         return
     if request.is_held[UPLINK]:
@@ -226,13 +239,14 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
         end(world, request, False)
 
 
-def on_loss(world: World, node: int) -> None:
-    """The device has lost its edge."""
-    place = world.devices[node].first_open
+def on_loss(world: World, hop: int) -> None:
+    """A device has lost the edge of this hop."""
+    place = world.devices[world.hops[hop].lower].first_open
     while place != NO_REQUEST:
         request = world.requests[place]
         place = request.following
-        on_answer(world, request, LOSS)
+        if request.hops[UPLINK] == hop:
+            on_answer(world, request, LOSS)
 
 
 def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
@@ -302,14 +316,16 @@ def check_idle(world: World, node: int) -> None:
     if device.num_open or env.steps.has_begun:
         _wake(world, node)
     elif env.now_s - device.used_at_s >= env.constants.idle_after_s:
-        world.hops[node].heartbeat.is_resting = True
+        for hop in hops.of_node(world, node):
+            world.hops[hop].heartbeat.is_resting = True
 
 
 def _wake(world: World, node: int) -> None:
     now_s = world.env.now_s
     world.devices[node].used_at_s = now_s
-    uplink = world.hops[node]
-    if uplink.heartbeat.is_resting:
-        heartbeat.wake(uplink.heartbeat, uplink.estimate, now_s)
-        if uplink.heartbeat.is_reachable:
-            uplink.pong_at_s = uplink.queue_at_s = now_s
+    for hop in hops.of_node(world, node):
+        uplink = world.hops[hop]
+        if uplink.heartbeat.is_resting:
+            heartbeat.wake(uplink.heartbeat, uplink.estimate, now_s)
+            if uplink.heartbeat.is_reachable:
+                uplink.pong_at_s = uplink.queue_at_s = now_s

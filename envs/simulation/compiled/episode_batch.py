@@ -29,7 +29,7 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.node.device.observer import UNKNOWN_LINK, UNKNOWN_NODE
+from drlctl.runtime.node.device.routes import UNKNOWN_LINK, UNKNOWN_NODE
 
 FIRST_SIZE = 16
 """Of each list.  A list doubles when it is too short."""
@@ -50,14 +50,16 @@ class EpisodeBatch:
         self._forever = np.full(num_envs, np.inf)
         self._ended = np.empty(0, dtype_of(SimulatedRequest))
         self._ended_envs = np.empty(0, np.int64)
-        num_hops = setup.scenario.topology.num_devices + setup.scenario.topology.num_edges
-        self._timers = np.repeat(records([NodeTimer()]), 2 << num_hops.bit_length())
+        topology = setup.scenario.topology
+        num_nodes = topology.num_devices + topology.num_edges + 1
+        num_hops = len(setup.connections)
+        self._timers = np.repeat(records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
         self._forks: Worlds | None = None
         self.worlds = Worlds(
             **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),
             requests=np.zeros((num_envs, FIRST_SIZE), dtype_of(SimulatedRequest)),
             events=np.zeros((num_envs, FIRST_SIZE), dtype_of(ScheduledEvent)),
-            jobs=np.zeros((num_envs, num_hops + 1, FIRST_SIZE), dtype_of(QueuedJob)),
+            jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), dtype_of(QueuedJob)),
             transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), dtype_of(NumberedTransfer)),
             rates=np.empty(0),
             background_s=np.empty(0),
@@ -115,9 +117,11 @@ class EpisodeBatch:
         raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
         of_job = np.empty((2, self.num_envs))
         contention = np.empty((3, self.num_envs))
+        machines = np.empty((4, self.num_envs))
         devices = self.request_ids // setup.scenario.workload.num_requests
-        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, contention, of_job)
-        raw.contention = contention if setup.scenario.topology.num_devices > 1 else None
+        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, contention, machines, of_job)
+        raw.machines = machines if setup.scenario.topology.has_named_nodes else None
+        raw.contention = contention if len(setup.connections) > 2 else None  # a device with one route is alone
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
         raw.difficulty = setup.difficulty[:, examples] if setup.difficulty is not None else None

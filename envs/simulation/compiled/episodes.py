@@ -14,10 +14,6 @@ import numpy as np
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.state import (
-    CLOUD,
-    DEVICE,
-    EDGE,
-    NO_NODE,
     TRAINER,
     DeviceState,
     Direction,
@@ -31,11 +27,11 @@ from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import first_pings_s, time_zero_s
 from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import draw_all_requests, draw_background
-from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.node.config import edge_of, node_name
-from drlctl.runtime.node.emulation import LINK_ABOVE, line_of, trace_name
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.node.emulation import line_of
 from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
+from drlctl.runtime.routes import new_router
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S
@@ -50,7 +46,11 @@ class Pool:
         self._setup = setup
         self._rates: list[np.ndarray] = []
         self._num_rates = 0
-        num_devices = setup.scenario.topology.num_devices
+        topology = setup.scenario.topology
+        num_devices = topology.num_devices
+        numbers = {name: number for number, name in enumerate(name for tier in TIERS for name in topology.names(tier))}
+        self._ends = np.array([(numbers[lower], numbers[upper]) for lower, upper in setup.connections]).T
+        """[2, hops] the lower and the upper node."""
         episodes = [(episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
         drawn = [draw_all_requests(each.workload, seed, setup.answers.num_examples, num_devices) for each, seed in episodes]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
@@ -76,11 +76,14 @@ class Pool:
         self.envs = records([Environment(setup.constants, time_zero_s(each.topology), unused) for each, _ in episodes])
         """[P]"""
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
-        self.devices = np.repeat(records([DeviceState(retries=setup.constants.max_in_flight)]), num_devices)
+        routers = (
+            new_router(topology.routing_in_force, name, num_devices, setup.constants.deadline_s) for name in topology.names("device")
+        )
+        self.devices = records([DeviceState(setup.constants.max_in_flight, router) for router in routers])
         """[D]"""
-        self.nodes = records(_nodes(setup))
+        self.nodes = records(_nodes(setup, self._ends[0]))
         self.other_clients = [
-            OtherClients(each.topology.uplink, setup.job.num_clients, seed, time_zero_s(each.topology))
+            OtherClients(each.topology, setup.job.num_clients, seed, time_zero_s(each.topology))
             for each, seed in episodes
             if setup.job is not None
         ]
@@ -89,23 +92,26 @@ class Pool:
     def _hops(self, scenario: Scenario, seed: int) -> np.ndarray:
         topology = scenario.topology
         overheads = self._setup.profile.overheads
-        uplinks = self._hops_of_tier(scenario, seed, "device", overheads.uplink_s, topology.num_devices)
-        hops = np.concatenate([uplinks, self._hops_of_tier(scenario, seed, "edge", overheads.wan_s, topology.num_edges)])
-        first_s, edges_s, *others_s = first_pings_s(topology, seed)
-        hops["heartbeat"]["next_ping_at_s"] = [first_s, *others_s, *[edges_s] * topology.num_edges]
-        return hops
-
-    def _hops_of_tier(self, scenario: Scenario, seed: int, tier: Tier, overhead_s: float, num: int) -> np.ndarray:
-        """They differ only in their traces on the way up."""
-        topology = scenario.topology
-        kind = LINK_ABOVE[tier]
-        link = getattr(topology, kind)
+        connections = self._setup.connections
         zero_s = time_zero_s(topology)
-        ups = [self._direction(link, seed, trace_name(kind, tier, node_name(tier, index)), "up", zero_s) for index in range(num)]
-        down = self._direction(link, seed, kind, "down", zero_s)
+        links = [topology.wan_of(lower) if upper == "cloud" else topology.uplink_of(lower, upper) for lower, upper in connections]
+        by_link = {link.name: index for index, link in reversed(list(enumerate(links)))}
+        kinds = [("wan" if upper == "cloud" else "uplink", link.config) for (_, upper), link in zip(connections, links, strict=True)]
+        rows = {kind: row for row, kind in enumerate(dict.fromkeys(kinds))}
         heartbeat = Heartbeat(topology.telemetry_period_s, topology.silence_s)
-        hops = np.repeat(records([Hop(ups[0], down, overhead_s / 2, heartbeat, _no_jobs(topology), _no_jobs(topology))]), num)
-        hops["up"] = records(ups)
+        downs = [(self._direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]
+        hops = records(
+            [Hop(0, 0, 0, 0, down, down, both_s / 2, heartbeat, _no_jobs(topology), _no_jobs(topology)) for down, both_s in downs]
+        )
+        hops = hops[[rows[kind] for kind in kinds]]
+        hops["lower"], hops["upper"] = self._ends
+        hops["link"] = [by_link[link.name] for link in links]
+        firsts: dict[tuple[str, str], int] = {}
+        hops["owner"] = [firsts.setdefault((connections[index][0], link.name), index) for index, link in enumerate(links)]
+        ups = [self._direction(links[index].config, seed, name, "up", zero_s) for name, index in by_link.items()]
+        hops["up"][list(by_link.values())] = records(ups)
+        first_s, edges_s, *others_s = first_pings_s(topology, seed)
+        hops["heartbeat"]["next_ping_at_s"] = np.array([first_s, *others_s, *[edges_s] * topology.num_edges])[hops["lower"]]
         return hops
 
     def _direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
@@ -123,13 +129,15 @@ def _no_jobs(topology: Topology) -> RecentJobs:
     return RecentJobs(MEMORY_PERIODS * topology.telemetry_period_s)
 
 
-def _nodes(setup: Setup) -> list[NodeWorkers]:
+def _nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
+    """`lower`: the lower node of each hop."""
     topology = setup.scenario.topology
-    num_devices = topology.num_devices
-
-    def node(tier: int, above: int) -> NodeWorkers:
-        cores = setup.cores[tier]
-        return NodeWorkers(tier, above, cores.number, cores.speedup, topology.tier(TIERS[tier]).max_waiting, _no_jobs(topology))
-
-    devices = [node(DEVICE, num_devices + edge_of(index, topology)) for index in range(num_devices)]
-    return [*devices, *[node(EDGE, num_devices + topology.num_edges)] * topology.num_edges, node(CLOUD, NO_NODE)]
+    nodes: list[NodeWorkers] = []
+    for level, tier in enumerate(TIERS):
+        for name in topology.names(tier):
+            first, last = np.searchsorted(lower, [len(nodes), len(nodes) + 1]).tolist()
+            factor = topology.group(tier, name).time_factor
+            cores = setup.profile.cores(topology, tier, name)
+            max_waiting = topology.tier(tier).max_waiting
+            nodes.append(NodeWorkers(level, first, last - first, factor, cores.number, cores.speedup, max_waiting, _no_jobs(topology)))
+    return nodes

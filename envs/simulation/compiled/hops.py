@@ -33,9 +33,15 @@ def rates_of(world: World, direction: Direction) -> Sequence[float]:
     return world.rates[direction.first_rate : direction.first_rate + direction.num_rates]
 
 
+def way_up(world: World, index: int) -> Direction:
+    """The way up of a hop, which it may share with others."""
+    return world.hops[world.hops[index].link].up
+
+
 def transfers_of(world: World, index: int) -> Sequence[NumberedTransfer]:
-    """The payloads on a hop that are not acknowledged."""
-    return world.transfers[index][: world.hops[index].num_transfers]
+    """The payloads of a hop's lower node on its link that are not acknowledged."""
+    owner = world.hops[index].owner
+    return world.transfers[owner][: world.hops[owner].num_transfers]
 
 
 def payload_arrives_at_s(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
@@ -52,14 +58,16 @@ def expect_ack(world: World, index: int, num_bytes: int) -> int:
     """Note a payload that is sent up now, and return its number."""
     now_s = world.env.now_s
     hop = world.hops[index]
-    transfer = world.transfers[index][hop.num_transfers]
+    owner = world.hops[hop.owner]
+    transfer = world.transfers[hop.owner][owner.num_transfers]
     transfer.due_at_s = now_s + link_estimate.until_acknowledged_s(hop.estimate, transfers_of(world, index), num_bytes, now_s)
     transfer.num_bytes = num_bytes
     transfer.sent_at_s = now_s
-    transfer.number = hop.num_sent
-    hop.num_transfers += 1
-    hop.num_sent += 1
-    world.env.most_transfers = max(world.env.most_transfers, hop.num_transfers)
+    transfer.number = owner.num_sent
+    transfer.hop = index
+    owner.num_transfers += 1
+    owner.num_sent += 1
+    world.env.most_transfers = max(world.env.most_transfers, owner.num_transfers)
     return transfer.number
 
 
@@ -67,7 +75,8 @@ def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -
     """Send a payload to the upper node of a hop."""
     hop = world.hops[index]
     number = expect_ack(world, index, num_bytes)
-    event = schedule(world, kind, index, request, payload_arrives_at_s(world, hop.up, num_bytes, request, world.env.now_s + hop.overhead_s))
+    at_s = payload_arrives_at_s(world, way_up(world, index), num_bytes, request, world.env.now_s + hop.overhead_s)
+    event = schedule(world, kind, index, request, at_s)
     event.transfer = number
     return event
 
@@ -87,14 +96,14 @@ def remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
     """Least seconds that a request needs after its stages on a tier."""
     if request.demand.top == tier:
         return 0.0
-    hop = world.hops[request.nodes[tier]]
+    hop = world.hops[request.hops[tier]]
     return link_estimate.least_sending_s(hop.estimate, bytes_of(request, tier), world.env.now_s) + time_above_s(hop, tier, request)
 
 
 def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
     """Send a request up from a tier. False if it would wait too long for the link."""
     now_s = world.env.now_s
-    index = request.nodes[tier]
+    index = request.hops[tier]
     estimate = world.hops[index].estimate
     transfers = transfers_of(world, index)
     expires_at_s = request.expires_at_s[tier]
@@ -121,7 +130,8 @@ def is_lost(world: World, index: int) -> bool:
     hop = world.hops[index]
     beat = hop.heartbeat
     is_waiting = beat.is_reachable and not beat.is_resting
-    if is_waiting and tcp_model.is_moving(hop.up.line, hop.up.trace, rates_of(world, hop.up), beat.timeout_s, now_s):
+    up = way_up(world, index)
+    if is_waiting and tcp_model.is_moving(up.line, up.trace, rates_of(world, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
     if not heartbeat.is_silent(beat, now_s):
         return False
@@ -137,27 +147,46 @@ def ping(world: World, index: int) -> int:
     num_sent = 0
     if now_s >= beat.next_ping_at_s:
         heartbeat.on_ping(beat, hop.estimate, now_s)
-        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(hop.up.line, hop.up.trace, rates_of(world, hop.up), now_s))
+        up = way_up(world, index)
+        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(up.line, up.trace, rates_of(world, up), now_s))
         event.time_s = now_s
-        event.was_alone = not hop.num_transfers
+        event.was_alone = not world.hops[hop.owner].num_transfers
         num_sent = 1
-        if beat.is_reachable and not beat.is_resting and not hop.num_transfers and link_estimate.needs_probe(hop.estimate, now_s):
+        if beat.is_reachable and not beat.is_resting and event.was_alone and link_estimate.needs_probe(hop.estimate, now_s):
             send_probe(world, index)
             num_sent = 2
     if not beat.is_reachable:
-        hop.num_transfers = 0
+        _forget_transfers(world, index)
     return num_sent
 
 
-def restart(world: World, index: int) -> None:
-    """The episode starts: the link is empty, and its rate is measured again."""
-    hop = world.hops[index]
-    _clear(hop.up.line)
-    _clear(hop.down.line)
-    link_estimate.forget_rate(hop.estimate)
-    hop.num_transfers = 0
-    hop.pings_from_s = world.env.now_s
-    send_probe(world, index)
+def _forget_transfers(world: World, index: int) -> None:
+    owner = world.hops[index].owner
+    transfers = world.transfers[owner]
+    num_kept = 0
+    for place in range(world.hops[owner].num_transfers):
+        if transfers[place].hop != index:
+            transfers[num_kept] = transfers[place]
+            num_kept += 1
+    world.hops[owner].num_transfers = num_kept
+
+
+def of_node(world: World, node: int) -> range:
+    """The hops from a node upwards."""
+    return range(world.nodes[node].first_hop, world.nodes[node].first_hop + world.nodes[node].num_hops)
+
+
+def restart(world: World, node: int) -> None:
+    """The episode starts: a node's links are empty, and their rates are measured again."""
+    for index in of_node(world, node):
+        _clear(way_up(world, index).line)
+        _clear(world.hops[index].down.line)
+    for index in of_node(world, node):
+        hop = world.hops[index]
+        link_estimate.forget_rate(hop.estimate)
+        _forget_transfers(world, index)
+        hop.pings_from_s = world.env.now_s
+        send_probe(world, index)
 
 
 def _clear(line: tcp_model.Line) -> None:
@@ -190,13 +219,17 @@ def heard(hop: Hop, at_s: float) -> None:
 def on_ack(world: World, index: int, number: int) -> None:
     """The payload with this number has arrived."""
     hop = world.hops[index]
-    transfers = world.transfers[index]
-    for place in range(hop.num_transfers):
+    owner = world.hops[hop.owner]
+    transfers = world.transfers[hop.owner]
+    for place in range(owner.num_transfers):
         if transfers[place].number == number:
             link_estimate.on_ack(hop.estimate, transfers[place], world.env.now_s)
-            hop.num_transfers -= 1
-            for later in range(place, hop.num_transfers):
+            owner.num_transfers -= 1
+            for later in range(place, owner.num_transfers):
                 transfers[later] = transfers[later + 1]
+            for other in of_node(world, hop.lower):
+                if other != index and world.hops[other].owner == hop.owner:
+                    link_estimate.share_rate(hop.estimate, world.hops[other].estimate)
             return
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, servers, state, workers
+from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, routing, servers, state, workers
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
-from drlctl.envs.simulation.compiled.state import DEVICE, NO_REQUEST, TRAINER, Demand, ScheduledEvent, World, Worlds
+from drlctl.envs.simulation.compiled.state import DEVICE, EDGE, NO_REQUEST, TRAINER, UPLINK, Demand, ScheduledEvent, World, Worlds
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
@@ -34,13 +34,21 @@ def run_all(worlds: Worlds, arrival_s: Any) -> int:
     return reasons
 
 
-def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, contention: Any, of_job: Any) -> None:
+def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, contention: Any, machines: Any, of_job: Any) -> None:
     """Let the next requests arrive at `devices` [N].
 
-    Their observations go into `raw` [fields, N] and `contention` [3, N], the job's steps and bytes into `of_job` [2, N].
+    Their observations go into `raw`, `contention` and `machines`, as in RawState, the job's steps and bytes into `of_job` [2, N].
     """
     for index in range(len(worlds.envs)):
-        _observe(world_of(worlds, index), devices[index], more_bytes[index], raw[:, index], contention[:, index], of_job[:, index])
+        _observe(
+            world_of(worlds, index),
+            devices[index],
+            more_bytes[index],
+            raw[:, index],
+            contention[:, index],
+            machines[:, index],
+            of_job[:, index],
+        )
 
 
 def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
@@ -94,13 +102,15 @@ def _start(world: World, has_job: bool) -> None:
         _plan(world, node)
 
 
-def _observe(world: World, node: int, more_bytes: float, raw: Any, contention: Any, of_job: Any) -> None:
+def _observe(world: World, node: int, more_bytes: float, raw: Any, contention: Any, machines: Any, of_job: Any) -> None:
     env = world.env
     gap_s = env.now_s - world.devices[node].arrived_at_s if world.devices[node].num_arrived else env.constants.deadline_s
     request = device.on_arrival(world, node, more_bytes)
     env.undecided = request.place
+    routing.choose(world, request)
     observation.observe(world, request, gap_s, raw)
-    observation.observe_contention(world.hops[node], raw, contention)
+    observation.observe_contention(world.hops[request.hops[UPLINK]], raw, contention)
+    observation.observe_machines(world, request, machines)
     _plan(world, node)
     of_job[0] = workers.steps_left_s(env)
     of_job[1] = observation.update_bytes(world)
@@ -116,11 +126,13 @@ def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> Non
     for tier in range(len(mean.work_s)):
         demand.has_job[tier] = mean.has_job[tier]
         demand.has_stages[tier] = mean.has_stages[tier]
-        demand.work_s[tier] = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
+        usual_s = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
+        demand.work_s[tier] = usual_s * world.nodes[request.nodes[tier]].time_factor
+    request.edge_s = demand.work_s[EDGE] / world.nodes[request.nodes[EDGE]].time_factor
     for hop in range(len(mean.sent_bytes)):
         demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
     if request.is_open:
-        schedule(world, state.DECIDED, request.nodes[DEVICE], request.place, env.now_s + env.constants.base_s)
+        schedule(world, state.DECIDED, request.hops[UPLINK], request.place, env.now_s + env.constants.base_s)
     else:
         device.add_ended(env, request)
 
@@ -196,9 +208,9 @@ def _run(world: World, arrival_s: float) -> int:
 def _reasons_to_stop(world: World) -> int:
     """The loss of a node may cause an event or a job for each of its requests. Each of an edge's has an event already."""
     env = world.env
-    reasons = MORE_EVENTS if 2 * env.num_events + len(world.hops) + 6 > len(world.events) else 0
+    reasons = MORE_EVENTS if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events) else 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(world.jobs[0]) else 0
-    reasons |= MORE_TRANSFERS if env.most_transfers >= len(world.transfers[0]) else 0
+    reasons |= MORE_TRANSFERS if env.most_transfers + env.constants.most_routes > len(world.transfers[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
@@ -214,8 +226,8 @@ def _next(world: World) -> tuple[int, float]:
 def _plan(world: World, node: int) -> None:
     """Set the timer of a node. Whatever happens changes the state of only one node, and this function is then called for it."""
     first = _WORKER, world.nodes[node].done_at_s
-    if node < len(world.hops):
-        first = _earlier(first, _TICK, heartbeat.next_tick_at_s(world.hops[node].heartbeat))
+    for hop in hops.of_node(world, node):
+        first = _earlier(first, _TICK, heartbeat.next_tick_at_s(world.hops[hop].heartbeat))
     if node < len(world.devices):
         own = world.devices[node]
         first = _earlier(first, _HEDGE, own.next_hedge_at_s)
@@ -257,8 +269,8 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     elif kind == state.EXPIRED:
         servers.on_answer(world, world.requests[event.request], state.REFUSAL)
     elif kind == state.START:
-        for hop in range(len(world.hops)):
-            hops.restart(world, hop)
+        for node in range(len(world.nodes)):
+            hops.restart(world, node)
         for node in range(len(world.devices)):
             device.on_start(world.env, world.devices[node])
     elif kind == state.UPDATE_ACK:
@@ -267,7 +279,7 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
         local_steps.on_aggregation(world)
     else:
         local_steps.on_weights(world)
-    return world.nodes[event.hop].above if kind < state.ACK else event.hop
+    return world.hops[event.hop].upper if kind < state.ACK else world.hops[event.hop].lower
 
 
 def _from_above(world: World, event: ScheduledEvent) -> None:
@@ -276,7 +288,7 @@ def _from_above(world: World, event: ScheduledEvent) -> None:
     if event.kind <= state.PONG:
         hops.on_report(hop, event, event.kind == state.PONG)
         hops.on_ack(world, event.hop, event.transfer)
-    elif event.hop < len(world.devices):
+    elif hop.lower < len(world.devices):
         device.on_answer(world, world.requests[event.request], event.kind)
     else:
         servers.on_answer(world, world.requests[event.request], event.kind)
@@ -299,11 +311,14 @@ def _on_tick(world: World, node: int) -> None:
     is_device = node < len(world.devices)
     if is_device:
         device.check_idle(world, node)
-    is_lost = hops.is_lost(world, node)
-    for _ in range(hops.ping(world, node)):
-        if is_device:
-            world.devices[node].heartbeat_joules += device.transmit(world.env, world.devices[node], 0.0)
-    if is_lost and is_device:
-        device.on_loss(world, node)
-    elif is_lost:
-        servers.on_loss(world, node)
+    for hop in hops.of_node(world, node):
+        if heartbeat.next_tick_at_s(world.hops[hop].heartbeat) > world.env.now_s:
+            continue
+        is_lost = hops.is_lost(world, hop)
+        for _ in range(hops.ping(world, hop)):
+            if is_device:
+                world.devices[node].heartbeat_joules += device.transmit(world.env, world.devices[node], 0.0)
+        if is_lost and is_device:
+            device.on_loss(world, hop)
+        elif is_lost:
+            servers.on_loss(world, node)

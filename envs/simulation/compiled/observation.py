@@ -5,11 +5,21 @@ from __future__ import annotations
 from collections.abc import MutableSequence, Sequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
-from drlctl.envs.simulation.compiled import device, hops, workers
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, DeviceTrends, Hop, SimulatedRequest, World
+from drlctl.envs.simulation.compiled import device, hops, routing, workers
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    NO_REQUEST,
+    TRAINER,
+    UPLINK,
+    DeviceTrends,
+    Hop,
+    SimulatedRequest,
+    World,
+)
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
-from drlctl.runtime.node.device.observer import SAFETY
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.contention import contention_of
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
 from drlctl.runtime.protocol.reports.trends import next_averages
@@ -28,18 +38,16 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     env = world.env
     node = request.nodes[DEVICE]
     state = world.devices[node]
-    uplink = world.hops[node]
+    hop = request.hops[UPLINK]
     raw[DEADLINE] = request.expires_at_s[DEVICE] - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
     raw[DEVICE_BACKLOG] = workers.backlog_s(world.nodes[node], env.now_s)
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
-    _observe_requests(world, state.first_open, raw)
-    _observe_links(world, node, raw)
-    spare_s = device.spare_s(world, request)
-    is_avoided = uplink.heartbeat.is_unconfirmed and 0 <= spare_s < SAFETY * heartbeat.patience_s(uplink.heartbeat, uplink.estimate)
-    _observe_servers(world, node, uplink.heartbeat.is_reachable and not is_avoided, raw)
+    _observe_requests(world, state.first_open, hop, raw)
+    _observe_links(world, hop, raw)
+    _observe_servers(world, hop, routing.is_usable(world, hop, request), raw)
     _observe_trends(state.trends, gap_s, raw)
 
 
@@ -52,16 +60,27 @@ def observe_contention(uplink: Hop, raw: Sequence[float], contention: MutableSeq
         contention[row] = jobs[row]
 
 
-def _observe_requests(world: World, place: int, raw: MutableSequence[float]) -> None:
+def observe_machines(world: World, request: SimulatedRequest, machines: MutableSequence[float]) -> None:
+    """Write the column of `RawState.machines`."""
+    own = world.nodes[request.nodes[DEVICE]]
+    edge = world.nodes[request.nodes[EDGE]]
+    is_known = routing.is_usable(world, request.hops[UPLINK], request)
+    machines[0] = edge.time_factor if is_known else 1.0
+    machines[1] = own.time_factor
+    machines[2] = edge.cores if is_known else 0
+    machines[3] = own.cores
+
+
+def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[float]) -> None:
     while place != NO_REQUEST:
         other = world.requests[place]
         place = other.following
         if device.follows_decision(other):
             raw[DEVICE_OWN] += other.demand.has_stages[DEVICE]
-            raw[EDGE_OWN] += other.demand.has_stages[EDGE]
-            raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
-            raw[UPLINK_BYTES] += 0 if other.was_sent else hops.bytes_of(other, DEVICE)
-            raw[WAN_BYTES] += hops.bytes_of(other, EDGE)
+            if other.hops[UPLINK] == hop:
+                raw[EDGE_OWN] += other.demand.has_stages[EDGE]
+                raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
+                raw[WAN_BYTES] += hops.bytes_of(other, EDGE)
         elif other.is_decided:
             raw[DEVICE_OWN] += 1
 
@@ -77,25 +96,23 @@ def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[flo
     raw[MEAN_NEIGHBOURS_LOAD] = trends.neighbours_load = averages[5]
 
 
-def _observe_links(world: World, node: int, raw: MutableSequence[float]) -> None:
+def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
-    uplink = world.hops[node]
-    transfers = hops.transfers_of(world, node)
-    for transfer in transfers:
-        raw[UPLINK_BYTES] += transfer.num_bytes
+    uplink = world.hops[index]
+    raw[UPLINK_BYTES] = routing.outstanding_bytes(world, index)
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.age_s(uplink.estimate, now_s)
-    raw[UPLINK_OVERDUE] = 0.0 if update_bytes(world) else link_estimate.overdue_s(uplink.estimate, transfers, now_s)
+    raw[UPLINK_OVERDUE] = 0.0 if update_bytes(world) else link_estimate.overdue_s(uplink.estimate, hops.transfers_of(world, index), now_s)
     raw[WAN_RATE] = uplink.above.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.above.wan_delay_s
     raw[WAN_AGE] = uplink.above.wan_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
     raw[NEIGHBOURS_LOAD] = uplink.above.others_load
 
 
-def _observe_servers(world: World, node: int, reaches_edge: bool, raw: MutableSequence[float]) -> None:
+def _observe_servers(world: World, index: int, reaches_edge: bool, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
-    uplink = world.hops[node]
+    uplink = world.hops[index]
     if reaches_edge:
         raw[EDGE_REACHABLE] = 1.0
         raw[EDGE_BACKLOG] = uplink.queue.backlog_s

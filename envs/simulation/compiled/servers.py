@@ -8,7 +8,6 @@ from drlctl.envs.simulation.compiled import hops, workers
 from drlctl.envs.simulation.compiled.events import schedule
 from drlctl.envs.simulation.compiled.state import (
     ACK,
-    DEVICE,
     EDGE,
     EXPIRED,
     LOSS,
@@ -17,6 +16,7 @@ from drlctl.envs.simulation.compiled.state import (
     PONG,
     REFUSAL,
     RESULT,
+    UPLINK,
     WAN,
     AboveReport,
     Hop,
@@ -31,7 +31,7 @@ from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT_S
 
 def on_work(world: World, event: ScheduledEvent) -> None:
     """A request has arrived. It is acknowledged with the queue that it has joined."""
-    node = world.nodes[event.hop].above
+    node = world.hops[event.hop].upper
     server = world.nodes[node]
     tier = server.tier
     request = world.requests[event.request]
@@ -58,30 +58,31 @@ def on_background(world: World, edge: int) -> None:
     """A request of another user has arrived at an edge."""
     env = world.env
     env.next_background += 1
-    world.nodes[edge].offered_s += env.constants.background_s / world.nodes[edge].cores
-    workers.offer_job(world, edge, NO_REQUEST, env.constants.background_s, env.now_s + BACKGROUND_BUDGET_S)
+    work_s = env.constants.background_s * world.nodes[edge].time_factor
+    world.nodes[edge].offered_s += work_s / world.nodes[edge].cores
+    workers.offer_job(world, edge, NO_REQUEST, work_s, env.now_s + BACKGROUND_BUDGET_S)
 
 
 def on_computed(world: World, tier: int, request: SimulatedRequest) -> None:
     """The tier has done its part of a request, and answers or sends it up."""
     kind = RESULT
     if request.demand.top > tier:
-        edge = request.nodes[EDGE]
-        if not world.hops[edge].heartbeat.is_reachable:
+        wan = request.hops[WAN]
+        if not world.hops[wan].heartbeat.is_reachable:
             kind = LOSS
         elif hops.send_work(world, EDGE, request):
-            schedule(world, EXPIRED, edge, request.place, request.expires_at_s[EDGE])
+            schedule(world, EXPIRED, wan, request.place, request.expires_at_s[EDGE])
             return
         else:
             kind = REFUSAL
-    hops.send_down(world, request.nodes[tier - 1], kind, request.place)
+    hops.send_down(world, request.hops[tier - 1], kind, request.place)
 
 
 def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
     """The edge passes on the cloud's answer, or tells the device that there will be none."""
     if request.is_held[WAN]:
         request.is_held[WAN] = False
-        hops.send_down(world, request.nodes[DEVICE], kind, request.place)
+        hops.send_down(world, request.hops[UPLINK], kind, request.place)
 
 
 def on_loss(world: World, edge: int) -> None:
@@ -101,7 +102,7 @@ def on_loss(world: World, edge: int) -> None:
 def on_ping(world: World, event: ScheduledEvent) -> None:
     """Answer a ping or a probe."""
     now_s = world.env.now_s
-    node = world.nodes[event.hop].above
+    node = world.hops[event.hop].upper
     server = world.nodes[node]
     pong = hops.send_down(world, event.hop, PONG, NO_REQUEST)
     pong.transfer = event.transfer
@@ -118,7 +119,7 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
         hop.counted_s = server.offered_s
         hop.counted_at_s = now_s
     pong.above.others_load = hop.others_load
-    _report_above(world.hops[node], now_s, pong.above)
+    _report_above(world.hops[server.first_hop], now_s, pong.above)
 
 
 def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:

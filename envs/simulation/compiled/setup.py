@@ -19,7 +19,6 @@ from drlctl.envs.simulation.compiled.state import Constants, Demand, dtype_of
 from drlctl.envs.simulation.manifests import tier_manifests
 from drlctl.envs.simulation.variation import background_job_s
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.hedging import backup_decisions, device_only
 from drlctl.runtime.profiling.profile import Profile
 
@@ -34,7 +33,12 @@ class Setup:
         self.scenario = scenario
         self.profile = profile
         self.num_actions = cost_model.num_decisions
-        self.cores = [profile.cores(scenario.topology, tier) for tier in TIERS]
+        topology = scenario.topology
+        self.connections = [
+            *((device, edge) for index, device in enumerate(topology.names("device")) for edge in topology.edges_of(device, index)),
+            *((edge, "cloud") for edge in topology.names("edge")),
+        ]
+        """The names of the lower and the upper node of each hop."""
         self.job = training_job(scenario, profile)
         manifest = tier_manifests(profile, split)["device"]
         self.backups = backup_decisions(manifest)
@@ -70,6 +74,7 @@ def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: i
         base_s=profile.overheads.base_s,
         look_s=difficulty.look_s if difficulty is not None and difficulty.targets else 0.0,
         max_in_flight=topology.max_in_flight,
+        most_routes=1 if topology.routing_in_force == "home" else topology.num_edges,
         idle_after_s=topology.idle_after_s,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,

@@ -1,7 +1,8 @@
 """The state of a simulated environment. Each class becomes a record in an array, so that a copy of the arrays is a copy of the state.
 
-Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come first. A hop is the link from a node
-to the node above, and has the number of its lower node. Times are those of the event-driven simulator.
+Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come first. A hop is the connection from
+a node to one above. Hops are numbered in the order of their lower nodes, the home edge of a device first.
+Times are those of the event-driven simulator.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.protocol.peers.contention import RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
+from drlctl.runtime.routes import Route, Router
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)
 UPLINK, WAN = range(2)
 """The hops of a request, numbered like their lower tiers."""
-NO_REQUEST = NO_NODE = -1
+NO_REQUEST = -1
 TRAINER = 0
-"""The device that takes part in a training job."""
+"""The device that takes part in a training job, and its hop."""
 WORK, PING, PROBE, ACK, PONG, RESULT, REFUSAL, LOSS, DECIDED, EXPIRED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(14)
 """Kinds of events. Those up to LOSS are messages on a hop, and from ACK on they go down. LOSS is the Failure `peer_lost`."""
 
@@ -40,6 +42,8 @@ class Constants:
     look_s: float
     """From the arrival of a request to its observation."""
     max_in_flight: int
+    most_routes: int
+    """Of one device."""
     idle_after_s: float
     hedge: bool
     result_bytes: int
@@ -84,6 +88,10 @@ class SimulatedRequest:
     """Among the requests of its device."""
     nodes: Annotated[list[int], 3]
     """The node of each tier."""
+    hops: Annotated[list[int], 2]
+    """Its route."""
+    edge_s: float
+    """Its work on the usual edge. `demand` has that on the nodes of its route."""
     arrival_s: float
     more_bytes: float
     """By which its picture file is larger than the mean."""
@@ -123,7 +131,9 @@ class NodeWorkers:
     """The workers of a node. Its jobs are a ring in `World.jobs`: those that run are before `first`, and those that wait from there on."""
 
     tier: int
-    above: int
+    first_hop: int
+    num_hops: int
+    time_factor: float
     cores: int
     speedup: float
     max_waiting: int
@@ -198,6 +208,7 @@ class NumberedTransfer(Transfer):
     """A payload in `World.transfers`."""
 
     number: int = 0
+    hop: int = 0
 
 
 @dataclass(slots=True)
@@ -214,6 +225,12 @@ class Direction:
 class Hop:
     """A link, and what its lower node knows about it and about the nodes above."""
 
+    lower: int
+    upper: int
+    link: int
+    """The hop whose `up` it uses. Hops over the same link have the same."""
+    owner: int
+    """The first hop of its lower node over that link. It keeps the transfers of all of them."""
     up: Direction
     down: Direction
     overhead_s: float
@@ -232,6 +249,9 @@ class Hop:
     """When that report arrived."""
     above: AboveReport = field(default_factory=AboveReport)
     pong_at_s: float = 0.0
+
+    route: Route = field(default_factory=Route)
+    """Of a device's hop, as at its last choice."""
 
     counted_s: float = 0.0
     """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`."""
@@ -284,6 +304,7 @@ class DeviceState:
     """What a device has beside its workers and its hop."""
 
     retries: float
+    router: Router
     num_arrived: int = 0
     num_open: int = 0
     first_open: int = NO_REQUEST

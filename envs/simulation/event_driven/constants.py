@@ -45,7 +45,7 @@ class SimulationConstants:
         self.payloads = SimulatedPayloads(profile, manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
         self.cores = {tier: profile.cores(scenario.topology, tier) for tier in TIERS}
-        self.workers = {tier: Worker(profile, tier, split, self.payloads, self.answers, self.cores[tier].speedup) for tier in TIERS}
+        self._workers: dict[tuple[Tier, float], Worker] = {}
         self._difficulty = self._predict_difficulty()
         self.inspectors = {tier: SimulatedInspector(profile, tier, self.difficulty_of) for tier in TIERS}
         self.difficulty = {profile.model: difficulty_predictor(profile)} if self._difficulty else {}
@@ -61,6 +61,13 @@ class SimulationConstants:
         self.topology = msgspec.structs.replace(scenario.topology, decision_budget_s=sys.float_info.max)
         device = NodeConfig(name="device", tier="device", topology=self.topology, max_similarity=scenario.workload.max_similarity)
         self.configs = node_configs(device, self.topology.num_devices)
+
+    def worker_of(self, node: NodeConfig) -> Worker:
+        """The workers of a node. Those of equal nodes share what they have computed."""
+        key = node.tier, self.profile.cores(self.topology, node.tier, node.name).speedup
+        if key not in self._workers:
+            self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.answers, key[1])
+        return self._workers[key]
 
     def of_episode(self, seed: int, varied_share: float) -> SimulationConstants:
         """The constants with the links and loads of `episode_scenario`."""

@@ -49,6 +49,7 @@ class EventEpisode:
         self._constants = constants
         self._clock = Clock()
         self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
+        self._first_edge = self.nodes[constants.topology.names("edge")[0]]
         devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
         self._clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
         for client in self._clients:
@@ -130,7 +131,7 @@ class EventEpisode:
         downlink = EmulatedLink(topology.uplink.down_rate, line_of(topology.uplink), "uplink", "down", topology.telemetry_period_s)
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
-        others = OtherClients(topology.uplink, job.num_clients, seed, self._zero_s)
+        others = OtherClients(topology, job.num_clients, seed, self._zero_s)
         simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, others, self._zero_s, last_s)
         client.machine.job = simulated
         client.device.interrupt = simulated.interrupt
@@ -144,7 +145,7 @@ class EventEpisode:
         work = background_work(constants.scenario.background, decision, index)
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
-        self.nodes["edge"].receive("down", BACKGROUND_PEER, work, payload)
+        self._first_edge.receive("down", BACKGROUND_PEER, work, payload)
 
     # ------------------------------------------------------------ messages from the devices
 

@@ -47,7 +47,7 @@ class SimulatedInspector:
         """The result of an inspection that starts at `started_at_s`."""
         payload = job.payload
         assert isinstance(payload, SimulatedPayload), "the inspector got a payload that is not simulated"
-        end_s = started_at_s + self._seconds(job, payload)
+        end_s = started_at_s + job.slowdown * self._seconds(job, payload)
         needs_picture = job.sketcher is not None or job.thumbnail_side
         picture = pictures.picture(payload.simulated_input) if needs_picture else None
         fingerprint = None

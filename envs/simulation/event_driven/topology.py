@@ -12,17 +12,20 @@ from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
+from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
 def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pictures) -> dict[str, SimulatedNode]:
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
+    overheads_s = {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2, "neighbour": overheads.wan_s / 2}
+    upward: dict[str, EmulatedLink] = {}
     for config in constants.configs:
         tier = config.tier
         machine = build_machine(config, _equipment(constants, tier))
-        links = EmulatedLinks(config, {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2, "neighbour": overheads.wan_s / 2})
-        node = nodes[config.name] = SimulatedNode(clock, machine, links, constants.workers[tier], constants.inspectors[tier], pictures)
+        links = EmulatedLinks(config, overheads_s, upward)
+        node = nodes[config.name] = SimulatedNode(clock, machine, links, constants.worker_of(config), constants.inspectors[tier], pictures)
         if constants.loading is not None:
             has_files = not config.topology.fetches(tier)
             node.model_loader = SimulatedModelLoader(clock, constants.loading, constants.manifests[tier], has_files, node.handle)

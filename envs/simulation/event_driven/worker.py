@@ -93,7 +93,7 @@ class Worker:
         """The result of a run that starts at `started_at_s`."""
         cost = self._cost(run)
         codec_s = cost.codec_s + self._payloads.decode_s(run.payload, self._tier)
-        slower = 1.0 if run.is_alone else self._speedup
+        slower = run.slowdown * (1.0 if run.is_alone else self._speedup)
         end_s = started_at_s + slower * cost.stages_s + slower * codec_s
         return self._computed(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
 
@@ -104,7 +104,7 @@ class Worker:
         """
         costs = [self._cost(row) for row in job.rows]
         codec_s = sum(cost.codec_s + self._payloads.decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True))
-        slower = 1.0 if job.rows[0].is_alone else self._speedup
+        slower = job.rows[0].slowdown * (1.0 if job.rows[0].is_alone else self._speedup)
         codec_s *= slower
         end_s = started_at_s + affine_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
         rows = tuple(

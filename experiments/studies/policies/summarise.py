@@ -192,7 +192,7 @@ def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
 
 
 def _without_tau(decision: Decision | None) -> Decision | None:
-    return msgspec.structs.replace(decision, tau=None) if decision is not None and decision.tau is not None else decision
+    return decision.candidate() if decision is not None else None
 
 
 def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:

@@ -100,12 +100,12 @@ class Hedging:
     def sent(self, request: DeviceRequest, at_s: float) -> None:
         """The request's work is on the uplink. A request whose client has decided it is left alone."""
         task = request.task
-        up = self._node.peers.up
+        up = self._node.peers.up_for(task)
         if request.submit.decision is not None or up is None or task.decision is None:
             return
         backlogs_s = zip(up.backlogs_s, request.computes_on[1:], strict=False)
         wait_s = up.wait_s(at_s) + sum(backlog_s for backlog_s, computes in backlogs_s if computes)
-        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision)
+        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
         request.hedge_at_s = hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s)
         self.next_tick_at_s = min(self.next_tick_at_s, request.hedge_at_s)
 

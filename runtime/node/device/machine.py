@@ -89,7 +89,7 @@ class DeviceMachine:
         """When a client last sent a message, or the device last had work."""
         self._is_idle = False
         self.intake = Intake(node, topology.max_in_flight, streams, difficulty or {})
-        self.observer = Observer(node, self.requests, self._radio)
+        self.observer = Observer(node, topology, self.requests, self._radio)
         self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight)
         self.hedging = Hedging(node, self.requests)
         self._hedges = topology.hedge
@@ -141,7 +141,7 @@ class DeviceMachine:
         match event.source, event.message:
             case "up", messages.Offer():
                 return self._choose_edge(event)
-            case "up", message if isinstance(message, messages.Leaving) or len(self.node.peers.active) > 1:
+            case "up", message if isinstance(message, messages.Leaving) or len(self.node.peers.active) > 1 + len(self.node.peers.further):
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case "down", Submit() as submit:
                 return self._on_submit(event, submit)
@@ -235,6 +235,7 @@ class DeviceMachine:
         """Get a decision. The request continues in `_carry_out`: at once, or when a controller has answered."""
         if request.submit.decision is not None:
             request.asked_at_s = at_s
+            self.observer.routes.choose_unseen(request, at_s)
             return [Chosen(request, request.submit.decision, "client")]
         observation = self.observer.observe(request, self.job.view(at_s), at_s)
         self.observer.asked(observation, at_s)
@@ -244,9 +245,14 @@ class DeviceMachine:
         pipeline = self.node.pipeline
         request = chosen.request
         task = request.task
-        task.decision = decision = chosen.decision
+        route = chosen.decision.route
+        task.decision = decision = msgspec.structs.replace(chosen.decision, route="") if route else chosen.decision
         task.ready_at_s = request.decided_at_s = at_s
         request.decided_by = chosen.decided_by
+        if route and decision.cuts[0] < task.hosted.manifest.end(decision) and not self.observer.routes.take(task, route):
+            return [
+                Lost(task, f"the device has no route {route!r}, only {', '.join(peer.label for peer in self.node.peers.routes) or 'none'}")
+            ]
         self.observer.decided(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
         if recalled := pipeline.recall(task, decision, 0, at_s):

@@ -87,6 +87,8 @@ class Outcomes:
 
     def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
         """The radio sends the request's work."""
+        above = self._node.peers.of(request.task)
+        request.sent_to = above.label if above is not None else ""
         request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
 
     def lost(self, request: DeviceRequest, at_s: float) -> None:
@@ -120,7 +122,8 @@ class Outcomes:
         if task.answered_at_s:
             request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=task.returned_bytes, direction="down"))
         edge, cloud = (*task.upstream_spans, NO_SPAN, NO_SPAN)[:2]
-        memory = node.peers.up.memory_bytes() if node.peers.up is not None else {}
+        above = node.peers.of(task)
+        memory = above.connection.memory_bytes() if above is not None else {}
         latency_s = request.submit.waited_s + at_s - task.arrived_at_s
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         self.totals.add(request, status, latency_s)
@@ -149,6 +152,7 @@ class Outcomes:
             batch=(task.batch, edge.batch, cloud.batch),
             handed_over=edge.handed_over,
             handover_bytes=edge.handover_bytes,
+            route=request.sent_to if task.handed_at_s else "",
             next_version=next_version,
         )
 

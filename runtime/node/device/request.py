@@ -66,6 +66,8 @@ class DeviceRequest:
     above_s: tuple[float, ...] = ()
     """Expected time of its computations on edge and cloud; empty if it does not leave the device."""
 
+    sent_to: str = ""
+    """Name of the edge that it was last sent to."""
     spent_joules: float = 0.0
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
 

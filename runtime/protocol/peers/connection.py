@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Literal
 
 import msgspec
@@ -30,8 +31,16 @@ class Connection:
     """
 
     def __init__(
-        self, period_s: float, timeout_s: float, target: Source = "up", name: bytes = b"", bytes_of: BytesOf = sealed_bytes
+        self,
+        period_s: float,
+        timeout_s: float,
+        target: Source = "up",
+        name: bytes = b"",
+        bytes_of: BytesOf = sealed_bytes,
+        sender: str | None = None,
     ) -> None:
+        """`sender`: as in Ping."""
+        self._sender = sender
         self.target: Source = target
         self.name = name
         self.estimate = LinkEstimate()
@@ -55,10 +64,19 @@ class Connection:
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
+        self.on_same_link: Sequence[Connection] = ()
+        """A device's connections to other edges over the same uplink. They have its queue and its rate in common."""
+
+    @property
+    def _transfers(self) -> Collection[Transfer]:
+        """The payloads on the link, the oldest first."""
+        if not self.on_same_link:
+            return self._on_the_way.values()
+        return sorted((each for one in (self, *self.on_same_link) for each in one._on_the_way.values()), key=lambda each: each.sent_at_s)
 
     def leading_to(self, name: bytes) -> Connection:
         """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
-        connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, self.target, name, self._bytes_of)
+        connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, self.target, name, self._bytes_of, self._sender)
         connection._sequence = self._sequence
         return connection
 
@@ -101,7 +119,7 @@ class Connection:
 
     def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float) -> None:
         """A payload is on the link."""
-        due_at_s = at_s + link_estimate.until_acknowledged_s(self.estimate, self._on_the_way.values(), size_bytes, at_s)
+        due_at_s = at_s + link_estimate.until_acknowledged_s(self.estimate, self._transfers, size_bytes, at_s)
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
             del self._on_the_way[next(iter(self._on_the_way))]
@@ -112,7 +130,7 @@ class Connection:
 
     def wait_s(self, at_s: float) -> float:
         """Least seconds until earlier payloads have left."""
-        return link_estimate.until_sent_s(self.estimate, self._on_the_way.values(), at_s)
+        return link_estimate.until_sent_s(self.estimate, self._transfers, at_s)
 
     def count_job(self, payload: Payload, at_s: float) -> None:
         """A request wants to use a link that several devices share."""
@@ -122,7 +140,7 @@ class Connection:
     def budget_s(self, payload: Payload, expires_at_s: float, at_s: float) -> float:
         """Time that the node has for a payload that is sent now, from its arrival until the answer must leave."""
         size = num_bytes(payload.frames) + HEADER_BYTES
-        return link_estimate.budget_s(self.estimate, self._on_the_way.values(), size, expires_at_s, at_s)
+        return link_estimate.budget_s(self.estimate, self._transfers, size, expires_at_s, at_s)
 
     # ------------------------------------------------------------ time
 
@@ -137,7 +155,7 @@ class Connection:
             return []
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if beat.is_reachable and not beat.is_resting and not self._on_the_way and link_estimate.needs_probe(self.estimate, at_s):
+        if beat.is_reachable and not beat.is_resting and not self._transfers and link_estimate.needs_probe(self.estimate, at_s):
             sends.append(self.probe(at_s))
         return sends
 
@@ -157,8 +175,8 @@ class Connection:
         while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
             del self._pinged[next(iter(self._pinged))]
         self._sequence += 1
-        self._pinged[self._sequence] = (at_s, not self._on_the_way)
-        return self.control(Ping(sequence=self._sequence, beside=self.target == "neighbour"))
+        self._pinged[self._sequence] = (at_s, not self._transfers)
+        return self.control(Ping(sequence=self._sequence, beside=self.target == "neighbour", sender=self._sender))
 
     def probe(self, at_s: float) -> Send:
         """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
@@ -255,6 +273,8 @@ class Connection:
         transfer = self._on_the_way.pop(transfer_id, None)
         if transfer is not None:
             link_estimate.on_ack(self.estimate, transfer, at_s)
+            for other in self.on_same_link:
+                link_estimate.share_rate(self.estimate, other.estimate)
 
     def forget(self, transfer_id: int) -> None:
         """Stop waiting for the payload's acknowledgement."""
@@ -268,8 +288,8 @@ class Connection:
 
     @property
     def outstanding_bytes(self) -> int:
-        """Bytes sent and not yet acknowledged."""
-        return sum(transfer.num_bytes for transfer in self._on_the_way.values())
+        """Bytes on the link that are not yet acknowledged."""
+        return sum(transfer.num_bytes for transfer in self._transfers)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Size of the payload; 0 after its acknowledgement."""
@@ -332,8 +352,8 @@ class Connection:
 
     @property
     def paces(self) -> dict[Tier, float]:
-        """Reported pace of the node and of those above it."""
-        return {node.tier: node.pace for node in self._nodes}
+        """Reported pace of the node and of those above it, against the usual machines of their tiers."""
+        return {node.tier: node.pace * node.time_factor for node in self._nodes}
 
     def memory_bytes(self) -> dict[str, int]:
         """Tier -> latest reported peak resident set size."""
@@ -346,7 +366,7 @@ class Connection:
             delay_s=self.estimate.delay_s,
             outstanding_bytes=outstanding_bytes,
             age_s=link_estimate.age_s(self.estimate, at_s),
-            overdue_s=link_estimate.overdue_s(self.estimate, self._on_the_way.values(), at_s),
+            overdue_s=link_estimate.overdue_s(self.estimate, self._transfers, at_s),
             mean_jobs=contention.mean_jobs(self._jobs, at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimate.delay_s

@@ -5,6 +5,8 @@ connects to those that it trusts, and keeps asking them for their offers, so tha
 It keeps its edge until that is lost, stops or moves: a change costs the result cache and the estimates of the link.
 
 After a change, new requests go to the new edge at once. The former edge finishes those that it has, and is then released.
+
+With a rule that chooses routes, the edge that it keeps is its home, for training and models. Requests then go to all edges that are ready.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from drlctl.runtime.protocol.events import Announced, Connect, ConnectionChanged
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 from drlctl.runtime.protocol.peers.table import Peer, Peers
+from drlctl.runtime.routes import Leg, finish_s
 
 ASK_S = 0.5
 """Time between two questions to each edge. At the start, also the wait for the first edge of the configuration."""
@@ -28,6 +31,7 @@ MAX_EDGES = 32
 """Most edges that a device knows. It has a socket for each."""
 MAX_NOTED = 100
 """Most unusable edges that are logged. Anybody can announce more, and could fill the disk."""
+SMALL_WORK_S = 1e-3
 SILENT = "does not answer"
 UNTRUSTED = "its key lacks the role edge"
 
@@ -36,15 +40,25 @@ class EdgeChoice:
     """Fills the table of a device's peers, and chooses the node above. `versions`: the device's models -> their versions.
 
     `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may send data to another address.
-    If the connection of `peers` has a name, that edge is used at once, whatever it offers.
+    If the connection of `peers` has a name, the listed edges are used at once, whatever they offer.
+    `link_to`: the name of the link to an edge of that name; None if the device uses only one edge at a time.
     """
 
-    def __init__(self, name: str, versions: Mapping[str, str], peers: Peers, listed: Sequence[str], trusts: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        name: str,
+        versions: Mapping[str, str],
+        peers: Peers,
+        listed: Sequence[str],
+        trusts: Callable[[str], bool],
+        link_to: Callable[[str], str] | None = None,
+    ) -> None:
         assert peers.above is not None, "a device with edges has a connection"
         self._name = name[:MAX_NAME_CHARS] or "device"
         self._versions = versions
         self._peers = peers
         self._trusts = trusts
+        self._link_to = link_to
         self._only = peers.above.name
         self._nobody = Peer(peers.above.connection.leading_to(b""))
         """The node above while no edge is ready."""
@@ -54,6 +68,9 @@ class EdgeChoice:
         self._ask_at_s = self._update_at_s = 0.0
         self._patient_until_s = math.inf
         peers.by_name = {address: self._row(address) for address in self._listed}
+        for address in self._listed[1:] if link_to is not None and self._only else ():
+            peers.add_route(peers.by_name[address])
+        self._relate_routes()
 
     @property
     def _current(self) -> Peer:
@@ -78,7 +95,7 @@ class EdgeChoice:
                 return []
         elif (edge := self._peers.by_name.get(event.peer)) is not None and edge.is_trusted:
             out = self._on_edge(edge, event)
-        return [*out, *self._reconsider(event.at_s), *self._release_former()]
+        return [*out, *self._reconsider(event.at_s), *self._update_routes(event.at_s), *self._release_former()]
 
     def wake(self, at_s: float) -> None:
         """The device is no longer idle, so ask for offers at the next Tick."""
@@ -105,7 +122,7 @@ class EdgeChoice:
         edge.offered_at_s = at_s
         edge.answers = True
         edge.is_leaving = offer.stopping
-        if offer.stopping and edge is self._current:
+        if offer.stopping and edge in self._peers.routes:
             edge.connection.on_leaving()
         if offer.request_id:
             edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
@@ -158,23 +175,54 @@ class EdgeChoice:
 
     def _reconsider(self, at_s: float) -> list[Instruction]:
         current = self._current
-        if current.connection.take_loss():
-            for same in self._aliases(current):
+        for lost in self._peers.routes:
+            for same in self._aliases(lost) if lost.connection.take_loss() else ():
                 same.answers = False
         edge = self._choose(current, at_s)
         if edge.name == current.name:
             return []
         out: list[Instruction] = [*current.connection.take_notes()]
+        is_in_use = edge in self._peers.further
         self._peers.use(edge)
-        if edge.offer is None:
+        return out if is_in_use else [*out, *self._begin(edge, at_s)]
+
+    def _update_routes(self, at_s: float) -> list[Instruction]:
+        """Use each edge that is ready, at one of its addresses."""
+        peers = self._peers
+        out: list[Instruction] = []
+        if self._link_to is None or not self._current.name:
             return out
+        for edge in peers.by_name.values():
+            is_usable = self._is_ready(edge) and not edge.successor
+            if edge in peers.further and not is_usable and (edge.offer is not None or not edge.is_trusted):
+                peers.further.remove(edge)
+                out += edge.connection.take_notes()
+            elif is_usable and not any(same in peers.routes for same in self._aliases(edge)):
+                peers.add_route(edge)
+                out += self._begin(edge, at_s)
+        self._relate_routes()
+        return out
+
+    def _relate_routes(self) -> None:
+        """Tell each route which others have the same name, and the same link."""
+        if self._link_to is not None:
+            names = [edge.offer.name for edge in self._peers.routes if edge.offer is not None]
+            for edge in self._peers.routes:
+                edge.has_namesake = edge.offer is not None and names.count(edge.offer.name) > 1
+            links = {edge.connection: self._link_to(edge.label) for edge in self._peers.routes}
+            for connection, name in links.items():
+                connection.on_same_link = [other for other in links if other is not connection and links[other] == name]
+
+    def _begin(self, edge: Peer, at_s: float) -> list[Instruction]:
+        if edge.offer is None:
+            return []
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
         edge.connection.heartbeat.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S  # the offer is from an idle time
         note = Note(text="the device uses an edge", details={"name": edge.offer.name, "edge": edge.name.decode()})
-        return [*out, note, *self._ask(edge, at_s)]
+        return [note, *self._ask(edge, at_s)]
 
     def _release_former(self) -> list[Instruction]:
-        done = [edge for edge in self._peers.active if edge is not self._current and not edge.held]
+        done = [edge for edge in self._peers.active if edge not in self._peers.routes and not edge.held]
         for edge in done:
             self._peers.active.remove(edge)
         return [Send(target="up", peer=edge.name, message=Leaving()) for edge in done if edge.is_open]
@@ -209,7 +257,7 @@ class EdgeChoice:
         """Edges that have not moved first; then by the list; then those with a cloud; then by round trip and backlog."""
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
-        return bool(edge.successor), place, -len(nodes), edge.round_trip_s + (nodes[0].backlog_s if nodes else 0.0)
+        return bool(edge.successor), place, -len(nodes), _answer_s(edge)
 
     def _is_ready(self, edge: Peer) -> bool:
         return edge.answers and not edge.is_leaving and not self._refusal(edge)
@@ -244,13 +292,21 @@ class EdgeChoice:
                 name=edge.offer.name if edge.offer is not None else "",
                 state=self._state(edge),
                 versions=edge.offer.models if edge.offer is not None and edge.answers else {},
+                num_sent=edge.num_sent,
             )
             for edge in self._peers.by_name.values()
         )
 
     def _state(self, edge: Peer) -> str:
-        if edge is self._current and edge.connection.takes_work:
+        if edge in self._peers.routes and edge.connection.takes_work:
             return "in use"
         if not edge.answers:
             return SILENT if edge.is_trusted else UNTRUSTED
         return self._refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else "ready")
+
+
+def _answer_s(edge: Peer) -> float:
+    """Expected seconds until it would answer a small request, by its last offer."""
+    nodes = edge.offer.load.nodes if edge.offer is not None else ()
+    leg = Leg(delay_s=edge.round_trip_s / 2, backlog_s=nodes[0].backlog_s if nodes else 0.0)
+    return finish_s(leg, 0.0, 0.0, SMALL_WORK_S) + leg.delay_s

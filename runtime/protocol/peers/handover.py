@@ -4,7 +4,7 @@ The edge compares its own expected finishing time with those of its neighbours, 
 fastest neighbour if that one is expected to finish at least `margin_s` earlier.
 
     here    wait for the worker + compute
-    there   max(transfer of the payload, wait for the worker) + compute + return of the answer
+    there   max(transfer of the payload, wait for the worker) + compute at its speed + return of the answer (runtime/routes.py)
 
 The time in the tiers above is the same for both, and the size of the answer is neglected.
 Work is offloaded at most once.
@@ -20,9 +20,8 @@ from collections.abc import Mapping
 import msgspec
 
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.messages import LinkView, NodeTelemetry
+from drlctl.runtime.messages import NodeTelemetry
 from drlctl.runtime.messages.common import NotNegative
-from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
 class HandoverConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -36,7 +35,7 @@ class HandoverConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 def expected_wait_s(node: NodeTelemetry, tenant: str) -> float:
-    """Expected seconds that a tenant's next job waits on a node, from its report of `age_s` ago.
+    """Expected seconds that a tenant's next job waits on a node, from its last report.
 
     On a node with several tenants, each other tenant is served before this one for at most as long as this one's own jobs take, as if
     all weights were equal. Reports do not contain the weights.
@@ -45,13 +44,7 @@ def expected_wait_s(node: NodeTelemetry, tenant: str) -> float:
     lanes = {lane.tenant: lane.backlog_s for lane in node.tenants}
     if tenant in lanes:
         backlog_s -= sum(max(0.0, other_s - lanes[tenant]) for other_s in lanes.values())
-    return max(0.0, backlog_s - node.age_s)
-
-
-def neighbour_finish_s(link: LinkView, num_bytes: int, wait_s: float, expected_s: float) -> float:
-    """Expected seconds until a neighbour's answer is here. A payload of `num_bytes` travels while its worker finishes other jobs."""
-    sending_s = (link.outstanding_bytes + num_bytes) / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S)
-    return max(sending_s + link.delay_s, wait_s) + expected_s + link.delay_s
+    return max(0.0, backlog_s)
 
 
 def choose(here_s: float, there_s: Mapping[bytes, float], margin_s: float) -> bytes | None:

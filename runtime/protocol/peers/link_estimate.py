@@ -125,6 +125,25 @@ def forget_rate(link: LinkEstimate) -> None:
     link.late_s = link.late_deviation_s = link.last_s = 0.0
 
 
+def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
+    """Tell another connection over the same link all that payloads have shown. Its round trips remain its own."""
+    target.rate_bytes_per_s = source.rate_bytes_per_s
+    target.measured_at_s = source.measured_at_s
+    target.is_current = source.is_current
+    target.has_dropped = source.has_dropped
+    target.filter.s_per_byte = source.filter.s_per_byte
+    target.filter.variance = source.filter.variance
+    target.filter.sampled_at_s = source.filter.sampled_at_s
+    target.filter.doubted_bytes = source.filter.doubted_bytes
+    target.acknowledged_at_s = source.acknowledged_at_s
+    target.last_bytes = source.last_bytes
+    target.last_s = source.last_s
+    target.large_at_s = source.large_at_s
+    target.busy_until_s = source.busy_until_s
+    target.late_s = source.late_s
+    target.late_deviation_s = source.late_deviation_s
+
+
 def needs_probe(link: LinkEstimate, at_s: float) -> bool:
     """Whether the rate should be measured again."""
     return not link.is_current or age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)

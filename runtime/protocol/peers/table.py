@@ -1,6 +1,7 @@
 """The table of peers: the nodes to which this one may send work.
 
-A device's peers are its edges. It uses one of them, which is the node above, and keeps the others ready (edge_choice.py).
+A device's peers are its edges. One of them is its home edge, the node above. It keeps the others ready (edge_choice.py), or uses them as
+further routes (runtime/routes.py).
 An edge's peers are the cloud, which is the node above, and its neighbours (handover.py). The cloud has none.
 """
 
@@ -10,12 +11,13 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Offer, Pong, Result, Work, client_of, local_id, request_id_of
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.handover import expected_wait_s, neighbour_finish_s
+from drlctl.runtime.protocol.peers.handover import expected_wait_s
 from drlctl.runtime.protocol.task import Handover, Task
+from drlctl.runtime.routes import finish_s, leg_of
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
 
@@ -51,11 +53,20 @@ class Peer:
     is_leaving: bool = False
     num_unanswered: int = 0
     round_trip_s: float = 0.0
+    has_namesake: bool = False
+    """Whether another route's edge has told the same name."""
+    num_sent: int = 0
+    """Requests so far."""
 
     @property
     def name(self) -> bytes:
         """Its address."""
         return self.connection.name
+
+    @property
+    def label(self) -> str:
+        """The name of its route: the name that it has told, or its address if that would be ambiguous."""
+        return self.offer.name if self.offer is not None and not self.has_namesake else self.name.decode()
 
     @property
     def is_neighbour(self) -> bool:
@@ -83,6 +94,7 @@ class Peer:
         )
         send = self.connection.payload(task.request_id, work, payload, at_s)
         self.held[task.request_id] = task
+        self.num_sent += 1
         if self.is_neighbour:  # the task keeps its payload, because this node may take the work back
             task.state = "beside"
             task.handover = Handover(begun_at_s=at_s, sent_bytes=send.num_bytes)
@@ -128,14 +140,15 @@ class Peer:
         self.breakers.reported(pong.nodes, at_s)
         return self.connection.on_pong(pong, at_s)
 
-    def finish_s(self, payload: Payload, expected_s: float, tenant: str, at_s: float) -> float:
-        """Expected seconds until its answer, if the work takes it `expected_s`; infinite if it is unreachable."""
+    def answer_s(self, task: Task, expected_s: float, own: NodeTelemetry, tenant: str, at_s: float) -> float:
+        """Expected seconds until its answer to work that takes this node `expected_s`; infinite if it is unreachable. `own`: its report."""
         reports = self.connection.telemetry(at_s)
         if not reports:
             return math.inf
         link = self.connection.link_views(at_s, self.connection.outstanding_bytes)[0]
         wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self.unreported_s.values()) / reports[0].cores
-        return neighbour_finish_s(link, num_bytes(payload.frames) + HEADER_BYTES, wait_s, expected_s)
+        leg = leg_of(link, wait_s, reports[0].time_factor_to(own, task.hosted.version) / own.time_factor)
+        return finish_s(leg, 0.0, num_bytes(task.payload.frames) + HEADER_BYTES, expected_s) + leg.delay_s
 
 
 class Peers:
@@ -146,17 +159,49 @@ class Peers:
         """The peer that gets the stages of the next tier; None on the topmost node."""
         self.up = up
         """Its connection."""
+        self.further: list[Peer] = []
+        """The other edges to which a device sends requests."""
         self.neighbours = [Peer(connection) for connection in neighbours]
         self.active = [peer for peer in (self.above, *self.neighbours) if peer is not None]
         """The peers that get heartbeats: these, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
 
+    @property
+    def routes(self) -> list[Peer]:
+        """The peers that may get the stages of the next tier, the node above first."""
+        return [self.above, *self.further] if self.above is not None else []
+
+    def of(self, task: Task) -> Peer | None:
+        """The peer that gets a task's stages of the next tier; None if there is none. If its route is given up, it is the node above."""
+        for peer in self.further:
+            if peer.name == task.route:
+                return peer
+        return self.above
+
+    def up_for(self, task: Task) -> Connection | None:
+        """Its connection."""
+        peer = self.of(task)
+        return peer.connection if peer is not None else None
+
     def use(self, peer: Peer) -> None:
-        """Make this peer the node above. Estimates and failures from an earlier use are forgotten."""
+        """Make this peer the node above."""
+        if peer in self.further:
+            self.further.remove(peer)
+        else:
+            self._activate(peer)
+        self.above = peer
+        self.up = peer.connection
+
+    def add_route(self, peer: Peer) -> None:
+        """Use this edge beside the node above."""
+        self._activate(peer)
+        self.further.append(peer)
+
+    def _activate(self, peer: Peer) -> None:
+        """Estimates and failures from an earlier use are forgotten."""
         is_resting = self.up is not None and self.up.heartbeat.is_resting
-        peer.connection = self.up = peer.connection.leading_to(peer.name)
+        peer.connection = peer.connection.leading_to(peer.name)
         peer.connection.heartbeat.is_resting = is_resting
         peer.breakers = Breakers()
-        self.above = peer
         if peer not in self.active:
             self.active.append(peer)

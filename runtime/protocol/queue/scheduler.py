@@ -17,6 +17,7 @@ from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import HostedModel, Identity
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
@@ -76,7 +77,7 @@ class Scheduler:
             task.expires_at_s,
             at_s=at_s,
             tenant=lane,
-            remainder_s=self._remainder_s(hosted, decision, stop, at_s),
+            remainder_s=self._remainder_s(task, decision, stop, at_s),
             key=self._batch_key(manifest, run),
         )
 
@@ -195,25 +196,26 @@ class Scheduler:
             return 0.0
         return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
 
-    def computing_above_s(self, hosted: HostedModel, decision: Decision) -> list[float]:
+    def computing_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> list[float]:
         """Expected seconds of the request's computations on each tier above, nearest first; 0 on a tier that has not reported its pace."""
         manifest = hosted.manifest
-        paces = self._peers.up.paces if self._peers.up is not None else {}
+        paces = up.paces
         return [slowdown * paces.get(tier, 0.0) * manifest.expected_s(decision, tier) for tier, slowdown in self._above]
 
-    def time_above_s(self, hosted: HostedModel, decision: Decision) -> float:
+    def time_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> float:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
         manifest = hosted.manifest
         end = manifest.end(decision)
-        links = zip(self._above, self._peers.up.delays_s if self._peers.up is not None else (), strict=False)
+        links = zip(self._above, up.delays_s, strict=False)
         delay_s = sum(delay_s for (tier, _), delay_s in links if manifest.stage_range(decision, tier)[0] < end)
-        return sum(self.computing_above_s(hosted, decision)) + 2 * delay_s
+        return sum(self.computing_above_s(hosted, decision, up)) + 2 * delay_s
 
-    def _remainder_s(self, hosted: HostedModel, decision: Decision, stop: int, at_s: float) -> float:
+    def _remainder_s(self, task: Task, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
-        if self._peers.up is None or stop == hosted.manifest.end(decision):
+        hosted = task.hosted
+        if stop == hosted.manifest.end(decision) or (up := self._peers.up_for(task)) is None:
             return 0.0
-        return self._peers.up.sending_s(self._sizes.expected_bytes(hosted, decision, stop), at_s) + self.time_above_s(hosted, decision)
+        return up.sending_s(self._sizes.expected_bytes(hosted, decision, stop), at_s) + self.time_above_s(hosted, decision, up)
 
     def _batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""

@@ -19,7 +19,8 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
 from drlctl.runtime.energy.model import RadioPower, RadioStates, request_energy_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
-from drlctl.runtime.profiling.profile import Cores, Profile
+from drlctl.runtime.profiling.profile import Cores, Overheads, Profile
+from drlctl.runtime.routes import finish_s, leg_of
 from tests.envs.observations import to_observation
 from tests.envs.profiles import (
     HEADER_BYTES,
@@ -448,3 +449,38 @@ def test_extreme_links_stay_finite() -> None:
     for name in prediction.__struct_fields__:
         assert np.isfinite(getattr(prediction, name)).all(), name
     assert prediction.miss.all()
+
+
+@pytest.mark.parametrize("files", [False, True])
+def test_other_machines_are_predicted_like_a_cost_model_of_theirs(files: bool) -> None:
+    """A prediction for the usual machines in between leaves nothing behind."""
+    model = build_cost_model(with_files(make_rich_profile()) if files else make_profile(), make_fixed_scenario())
+    theirs = msgspec.structs.replace(model.slowed({"device": 1.7, "edge": 0.4, "cloud": 1.0}), tier_cores=(Cores(2), Cores(3), Cores()))
+    raw = sample_states(model, 40, np.random.default_rng(1))
+    raw.contention = np.full((3, 40), 0.7)
+    predictor = Predictor(model)
+    usual = predictor.cost_with_queues(predictor.run(raw))
+    expected = Predictor(theirs).cost_with_queues(Predictor(theirs).run(raw))
+    raw.machines = np.tile([[0.4], [1.7], [3], [2]], 40)
+    np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)), expected)
+    raw.machines = None
+    np.testing.assert_array_equal(predictor.cost_with_queues(predictor.run(raw)), usual)
+
+
+def test_it_equals_the_time_of_a_route() -> None:
+    """Rules that choose a route or a neighbour use `finish_s`, which knows no overheads."""
+    model = msgspec.structs.replace(MODEL, overheads=Overheads(base_s=0.0, uplink_s=0.0, wan_s=0.0), result_bytes=0.0)
+    raw = sample_states(model, 20, np.random.default_rng(2))
+    raw.machines = np.tile([[1.5], [1], [0], [0]], 20)
+    predicted = Predictor(model).predict(raw).latency_s
+    for state in range(20):
+        seen = to_observation(raw, state, request_id=0, model=model.model, at_s=0.0)
+        edge, cloud = leg_of(seen.links[0], seen.nodes[1].backlog_s, 1.5), leg_of(seen.links[1], seen.nodes[2].backlog_s, 1.0)
+        for path in range(model.num_decisions):
+            at_s = seen.nodes[0].backlog_s + model.device_s[path] if model.device_s[path] else 0.0
+            back_s = 0.0
+            for leg, sent, work in ((edge, model.uplink_bytes, model.edge_s), (cloud, model.wan_bytes, model.cloud_s)):
+                if sent[path]:
+                    at_s = finish_s(leg, at_s, sent[path], work[path])
+                    back_s += leg.delay_s
+            assert at_s + back_s == pytest.approx(predicted[state, path])

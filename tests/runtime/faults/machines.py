@@ -48,6 +48,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.reuse.streams import Streams
+from drlctl.runtime.routes import Routing
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
 from drlctl.runtime.training.worker import failed_result
@@ -85,7 +86,9 @@ def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, 
     )
 
 
-def device(*, reuses: bool = False, listed: tuple[str, ...] | None = None, trusts: Callable[[str], bool] = bool) -> DeviceMachine:
+def device(
+    *, reuses: bool = False, listed: tuple[str, ...] | None = None, trusts: Callable[[str], bool] = bool, routing: Routing = "home"
+) -> DeviceMachine:
     """A device with a controller. `reuses`: with a result cache and a frame filter.
 
     `listed`: addresses of its edges; None: one without a name.
@@ -95,6 +98,7 @@ def device(*, reuses: bool = False, listed: tuple[str, ...] | None = None, trust
         HostedModels([tiny_manifest()]),
         upstream(listed[0] if listed is not None and len(listed) == 1 else ""),
         edges=(listed, trusts) if listed is not None else None,
+        routing=routing,
         max_in_flight=32,
         decision_budget_s=0.02,
         compute_power=ComputePower(busy_watts=5.0, idle_watts=3.0),

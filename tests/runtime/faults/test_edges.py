@@ -13,6 +13,7 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.protocol.peers.heartbeat import patience_s
+from drlctl.runtime.routes import ROUTINGS, Routing
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
 from tests.runtime.faults.seeds import seeds
@@ -26,7 +27,8 @@ AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
 class Edges(Network):
     """A network whose device can reach both edges, the first at two addresses."""
 
-    def __init__(self, seed: int, listed: tuple[str, ...] = (A, B), trusted: tuple[str, ...] = ()) -> None:
+    def __init__(self, seed: int, listed: tuple[str, ...] = (A, B), trusted: tuple[str, ...] = (), routing: Routing = "home") -> None:
+        self._routing = routing
         self._listed, self.trusted = listed, set(trusted)
         self.contacted: set[str] = set()
         self.offered: dict[str, dict[str, str]] = {}
@@ -38,7 +40,7 @@ class Edges(Network):
 
     def make(self, name: str) -> Machine:
         if name == DEVICE:
-            return machines.device(listed=self._listed, trusts=self.trusted.__contains__)
+            return machines.device(listed=self._listed, trusts=self.trusted.__contains__, routing=self._routing)
         return machines.edge(neighbours=(), instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
 
     def _connect(self) -> None:
@@ -218,7 +220,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):
-        network = Edges(seed, (A, ALSO_A, B))
+        network = Edges(seed, (A, ALSO_A, B), routing=ROUTINGS[seed % len(ROUTINGS)] if seed % 4 else "home")
         clock, rng = network.clock, network.rng
         network.load(is_pinned=rng.random() < 0.5)
         clock.at(clock.now_s + rng.random(), network.redirect, EDGE, B)
@@ -226,3 +228,53 @@ def test_every_request_is_answered_once_whatever_fails() -> None:
             clock.at(clock.now_s + rng.random(), break_something, network)
         assert "in use" in network.wait(3.6).values(), f"seed {seed}"
         assert all(len(network.outcomes[number]) == 1 for number, (_, _, device) in network.sent.items() if device.alive), f"seed {seed}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gone", [EDGE, OTHER])
+@pytest.mark.parametrize("how", ["stop", "kill", "cut"])
+def test_no_request_fails_when_one_of_two_routes_goes(how: str, gone: str) -> None:
+    """The first edge has two addresses, and is one route."""
+    for seed in seeds(5):
+        network = Edges(seed, (A, ALSO_A, B), routing="round-robin")
+        assert network.wait(0.6) == {A: "in use", ALSO_A: "ready", B: "in use"}
+        network.load(is_pinned=how == "stop")
+        network.wait(0.7)
+        if how == "cut":
+            network.cut.add(frozenset({DEVICE, gone}))
+        else:
+            getattr(network, how)(gone)
+        states = network.wait(4)
+        assert [AT[address] for address, state in states.items() if state == "in use"] == [OTHER if gone == EDGE else EDGE]
+        assert network.statuses() == {"ok": 40}, f"seed {seed}"
+        assert network.results(EDGE) > 0 < network.results(OTHER)
+        assert network.processes[gone].alive == (how == "cut")
+
+
+def test_an_edge_that_joins_gets_requests_until_it_is_no_longer_trusted() -> None:
+    network = Edges(0, (A,), (B,), routing="round-robin")
+    network.announce(B)
+    network.wait(1)
+    network.load()
+    network.wait()
+    assert (network.results(EDGE), network.results(OTHER)) == (20, 20)
+    network.trusted.clear()
+    network.wait(0.6)
+    network.contacted.clear()
+    network.submit(99, decision((0, 3)), 2.0)
+    network.submit(100, decision((0, 3)), 2.0)
+    assert network.wait()[B] == UNTRUSTED
+    assert (network.contacted, network.statuses()) == ({A}, {"ok": 42})
+
+
+def test_a_decision_may_name_its_route() -> None:
+    """Both edges are called `edge`, so their routes are called by their addresses."""
+    network = Edges(0, routing="round-robin")
+    network.wait(1)
+    for request_id, name in enumerate([B] * 4 + ["nowhere"]):
+        network.submit(request_id, msgspec.structs.replace(decision((0, 3)), route=name), 2.0)
+    network.wait()
+    ended = [network.outcomes[request_id][0][1] for request_id in range(5)]
+    assert [(outcome.status, outcome.route) for outcome in ended] == [("ok", B)] * 4 + [("peer_lost", "")]
+    assert "no route 'nowhere'" in ended[4].message
+    assert (network.results(EDGE), network.results(OTHER)) == (0, 4)

@@ -173,14 +173,14 @@ def test_the_least_time_above_by_hand() -> None:
     up = Connection(period_s=0.1, timeout_s=1.0)
     identity = msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0))
     scheduler, tiny = Scheduler(identity, Peers(up)), HostedModels([make.tiny_manifest()]).find("tiny")
-    assert scheduler.computing_above_s(tiny, decision((1, 2))) == [0.0, 0.0]
+    assert scheduler.computing_above_s(tiny, decision((1, 2)), up) == [0.0, 0.0]
     nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
-    assert scheduler.computing_above_s(tiny, decision((1, 2))) == pytest.approx([1.5 * 0.01, 2 * 0.011])
-    assert scheduler.time_above_s(tiny, decision((1, 2))) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
-    assert scheduler.time_above_s(tiny, decision((0, 3))) == pytest.approx(1.5 * 0.031 + 0.01)
-    assert scheduler.time_above_s(tiny, decision((3, 3))) == 0.0
+    assert scheduler.computing_above_s(tiny, decision((1, 2)), up) == pytest.approx([1.5 * 0.01, 2 * 0.011])
+    assert scheduler.time_above_s(tiny, decision((1, 2)), up) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
+    assert scheduler.time_above_s(tiny, decision((0, 3)), up) == pytest.approx(1.5 * 0.031 + 0.01)
+    assert scheduler.time_above_s(tiny, decision((3, 3)), up) == 0.0
 
 
 def test_expected_wait_includes_other_tenants() -> None:

@@ -91,7 +91,7 @@ def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | 
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
     best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}
-    chosen = model.find(taken) if taken is not None and msgspec.structs.replace(taken, tau=None) in model else None
+    chosen = model.find(taken) if taken is not None and taken.candidate() in model else None
     shown = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}
     errors = model.mean("expected_error")
     return [

@@ -35,13 +35,12 @@ class _Scores(msgspec.Struct, frozen=True):
 def run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]) -> list[Plot]:
     """The figures of a run.  `records` are those of the live check `live`, if there is one.  Raises InvalidInput for corrupt files."""
     manifest = folder.training / BUNDLE_NAME / MANIFEST_NAME
-    uplink = folder.load_scenario().topology.uplink
     data = PlotData(
         summary=summary,
         records=records,
         curve=read_curve(folder.training / CURVE_NAME),
         scores=read_json(manifest, _Scores, "a bundle's manifest").scores if manifest.exists() else {},
-        uplink=uplink.rate if uplink.emulated else None,
+        topology=folder.load_scenario().topology,
         profile=load_profile(folder.profile) if folder.profile.exists() else None,
     )
     return [*summary_plots(data), *(live_plots(msgspec.structs.replace(data, summary=live or summary)) if records else ())]

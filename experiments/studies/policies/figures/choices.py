@@ -14,9 +14,8 @@ from drlctl.experiments.running.placement import DEVICE_ONLY, INNER_CUT, choice
 from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import share_bars
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.node.config import node_name
-from drlctl.runtime.node.emulation import trace_name
-from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, RateConfig, draw_trace
+from drlctl.runtime.topology import Topology
+from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, draw_trace
 
 NUM_RATES = 8
 """Number of groups of requests with about the same rate."""
@@ -31,7 +30,8 @@ def choices(data: PlotData) -> Figure | None:
 
 def choices_by_rate(data: PlotData) -> Figure | None:
     """The same for the two best policies, by the rate of the emulated uplink when the request arrived."""
-    if data.uplink is None or isinstance(data.uplink, ConstantRate):
+    uplinks = [link for key, link in data.topology.links.items() if key.endswith("uplink")]
+    if not all(link.emulated for link in uplinks) or all(isinstance(link.rate, ConstantRate) for link in uplinks):
         return None
     compared = data.summary.comparison
     shown = (compared.policy, compared.reference) if compared else data.policies[:2]
@@ -40,7 +40,7 @@ def choices_by_rate(data: PlotData) -> Figure | None:
     if any(len(records) < NUM_RATES for records in groups.values()):
         return None
     try:
-        rates_of = {policy: _rates(data.uplink, records) for policy, records in groups.items()}
+        rates_of = {policy: _rates(data.topology, records) for policy, records in groups.items()}
     except InvalidConfig:  # the run was copied without the file of its rate trace
         return None
     figure = Figure(figsize=(COLUMN_INCHES, 3.6))
@@ -68,13 +68,13 @@ def _choice(record: Record) -> str:
     return choice(record.decision, record.placement) if record.decision is not None else ""
 
 
-def _rates(uplink: RateConfig, records: Sequence[Record]) -> np.ndarray:
-    """Rate of its own device's uplink at the arrival of each request, bytes/s."""
-    traces = {
-        (seed, device): draw_trace(uplink, seed, trace_name("uplink", "device", node_name("device", device)), "up")
-        for seed, device in {(record.seed, record.device) for record in records}
-    }
-    return np.array([traces[record.seed, record.device].take(int(record.arrival_s / GRID_S), mode="wrap") for record in records])
+def _rates(topology: Topology, records: Sequence[Record]) -> np.ndarray:
+    """Rate of each request's uplink at its arrival, bytes/s.  For one that stayed on its device, that is the link to the home edge."""
+    devices = topology.names("device")
+    homes = [topology.edges_of(name, index)[0] for index, name in enumerate(devices)]
+    links = [(record.seed, topology.uplink_of(devices[record.device], record.route or homes[record.device])) for record in records]
+    traces = {(seed, link): draw_trace(link.config.rate, seed, link.name, "up") for seed, link in set(links)}
+    return np.array([traces[link].take(int(record.arrival_s / GRID_S), mode="wrap") for link, record in zip(links, records, strict=True)])
 
 
 def _names(found: Iterable[str]) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.link_rates import RateConfig
+from drlctl.runtime.topology import Topology
 
 
 class PlotData(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,8 +24,7 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
     """Evaluations during the training of the learned policy, if it was trained in this run."""
     scores: Mapping[str, float] = {}
     """Policy -> mean cost on the simulated episodes of these evaluations."""
-    uplink: RateConfig | None = None
-    """The rate of the emulated uplink; None for a real one."""
+    topology: Topology = Topology()
     profile: Profile | None = None
     """That of the run, if it has one."""
 

@@ -23,8 +23,9 @@ from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Cores, Profile
-from drlctl.runtime.topology import LinkConfig
-from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate, draw_trace
+from drlctl.runtime.routes import ROUTINGS
+from drlctl.runtime.topology import DeviceGroup, EdgeGroup, LinkConfig
+from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, unemulated, with_cores, with_difficulty, with_files
@@ -133,11 +134,18 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
 
 AVOIDED = ("cloud_reachable", "cloud_backlog_s", "cloud_age_s", "cloud_num_own", "cloud_num_waiting")
 """Fields that differ while a device avoids a cloud that has failed.  The compiled simulator has no circuit breakers."""
+UNEQUAL = {"rack": EdgeGroup(time_factor=0.7, cores=2), "box": EdgeGroup(count=2, time_factor=1.6)}
+OWN_LINK = LinkConfig(rate=CellularRate(median_bytes_per_s=2e6), down_rate=ConstantRate(bytes_per_s=1e12), delay_s=0.013, jitter_s=0.002)
+APART = {"near": EdgeGroup(time_factor=1.3), "far": EdgeGroup(count=2, uplink=OWN_LINK, wan=OWN_LINK)}
+IN_CELLS = {"old": DeviceGroup(count=4, time_factor=1.7, per_cell=2), "new": DeviceGroup(cores=2, uplink=OWN_LINK, edges=("box-1", "rack"))}
 FLEETS = {
     "one edge": {"topology__num_devices": 5},
     "three edges": {"topology__num_devices": 7, "topology__num_edges": 3},
     "few in flight": {"topology__num_devices": 4, "topology__max_in_flight": 3},
     "outages": {"topology__num_devices": 4, "topology__num_edges": 2, "topology__uplink": BREAKING, "topology__wan": BREAKING},
+    **{f"routes by {rule}": {"topology__num_devices": 5, "topology__edges": UNEQUAL, "topology__routing": rule} for rule in ROUTINGS},
+    "links of their own": {"topology__num_devices": 3, "topology__edges": APART},
+    "unequal devices in cells": {"topology__edges": UNEQUAL, "topology__devices": IN_CELLS},
 }
 
 
@@ -147,6 +155,7 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
     profile = without_overheads(make_profile(scenario))
     decisions = valid_decisions(profile)
     costs, observed, contention = [], [], {VectorSim: [], EventSim: []}
+    time_factors = {VectorSim: [], EventSim: []}
     for simulator in (VectorSim, EventSim):
         sim = simulator(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1)
         raw = sim.reset(SEEDS)
@@ -154,11 +163,13 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
         observed.append([])
         for actions in random_actions(len(decisions), sim.num_requests):
             observed[-1].append(raw.matrix.T)
+            time_factors[simulator].append(np.ones((2, NUM_ENVS)) if raw.machines is None else raw.machines[:2])
             contention[simulator].append(np.zeros((3, NUM_ENVS)) if raw.contention is None else raw.contention)
             step = sim.step(actions)
             raw = step.raw
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
     np.testing.assert_allclose(*costs, rtol=0, atol=1e-3)
+    np.testing.assert_allclose(*time_factors.values())
     assert np.min(np.mean(contention[VectorSim], axis=(0, 2))) > 1e-3
     assert np.isclose(contention[VectorSim], contention[EventSim], rtol=0.02, atol=1e-4).mean() > 0.95
     unlike = {"few in flight": RAW_FIELDS[TREND_ROWS], "outages": AVOIDED}.get(name, ())

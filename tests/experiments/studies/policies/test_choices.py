@@ -6,6 +6,7 @@ import msgspec
 
 from drlctl.experiments.studies.policies.figures.choices import NUM_RATES, _rates, choices_by_rate
 from drlctl.experiments.studies.policies.figures.data import PlotData
+from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import GRID_S, CellularRate, RateConfig, TraceRate, draw_trace
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
@@ -15,7 +16,9 @@ RECORDS = [make_record(policy="greedy", request_id=number) for number in range(3
 
 def data_with(uplink: RateConfig) -> PlotData:
     """A run with a single policy."""
-    return PlotData(summary=summary_of(RECORDS, learned=None), records=RECORDS, uplink=uplink)
+    return PlotData(
+        summary=summary_of(RECORDS, learned=None), records=RECORDS, topology=Topology(uplink=LinkConfig(rate=uplink), num_devices=3)
+    )
 
 
 def test_a_run_with_one_policy_has_one_panel() -> None:
@@ -35,4 +38,4 @@ def test_each_device_has_its_own_rates() -> None:
     first = data_with(uplink).records[0]
     cell = int(first.arrival_s / GRID_S)
     expected = [draw_trace(uplink, first.seed, name, "up")[cell] for name in ("uplink", "uplink:device-2")]
-    assert _rates(uplink, [first, msgspec.structs.replace(first, device=2)]).tolist() == expected
+    assert _rates(data_with(uplink).topology, [first, msgspec.structs.replace(first, device=2)]).tolist() == expected

@@ -15,7 +15,6 @@ from drlctl.runtime.messages import (
     Breakdown,
     EpisodeStarted,
     Failure,
-    LinkView,
     Measure,
     Message,
     NodeTelemetry,
@@ -35,7 +34,8 @@ from drlctl.runtime.protocol.events import Event, Instruction, Received, Run, Ru
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose, neighbour_finish_s
+from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -128,13 +128,6 @@ def only_end(out: list[Instruction]) -> Result | Failure:
 # ---------------------------------------------------------------- completion times
 
 
-def test_completion_time_at_a_neighbour() -> None:
-    """A neighbour's completion time is the later of transfer and queue, plus compute and the way back."""
-    link = LinkView(rate_bytes_per_s=1e6, delay_s=0.01, outstanding_bytes=10_000, age_s=0.0)
-    assert neighbour_finish_s(link, 10_000, wait_s=0.05, expected_s=0.02) == pytest.approx(0.05 + 0.02 + 0.01)
-    assert neighbour_finish_s(link, 10_000, wait_s=0.005, expected_s=0.02) == pytest.approx(0.03 + 0.02 + 0.01)
-
-
 @given(
     here_s=st.floats(0, 10),
     there_s=st.dictionaries(st.binary(min_size=1, max_size=2), st.floats(0, 10) | st.just(math.inf), max_size=4),
@@ -186,12 +179,20 @@ def test_the_margin_decides(backlog_s: float, handed: bool) -> None:
     assert bool(given_to(edge.handle(work(1, 1.0, (0, 3), 0)))) == handed
 
 
-def test_reports_grow_old() -> None:
-    """The age of a neighbour's report is subtracted from its backlog."""
+def test_an_old_report_counts_in_full() -> None:
+    """As in every other prediction, because new work replaces what the neighbour has done since."""
     edge = make_edge(LEFT)
     report(edge, LEFT, 1.0, 0.08)
     edge.handle(work(0, 1.06, (0, 3), 0))
-    assert given_to(edge.handle(work(1, 1.06, (0, 3), 0))) == [(LEFT, 1)]
+    assert given_to(edge.handle(work(1, 1.06, (0, 3), 0))) == []
+
+
+@pytest.mark.parametrize(("time_factor", "handed"), [(1.0, True), (20.0, False)])
+def test_a_much_slower_neighbour_gets_no_work(time_factor: float, handed: bool) -> None:
+    edge = busy_edge(LEFT)
+    pong = Pong(sequence=0, nodes=(NodeTelemetry(tier="edge", time_factor=time_factor),))
+    edge.handle(Received(source="neighbour", peer=LEFT, message=pong, payload=NO_PAYLOAD, num_bytes=0, at_s=1.0))
+    assert bool(given_to(edge.handle(work(1, 1.0, (0, 3), 0)))) == handed
 
 
 def test_work_since_the_last_report_counts() -> None:

@@ -1,0 +1,102 @@
+"""A device's choice of a route, as in runtime/node/device/routes.py."""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.envs.simulation.compiled import device, hops
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, UPLINK, WAN, SimulatedRequest, World
+from drlctl.runtime import routes
+from drlctl.runtime.node.device.routes import SAFETY
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers.contention import contention_of
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+
+
+def choose(world: World, request: SimulatedRequest) -> None:
+    """Give a request that has arrived its route."""
+    node = request.nodes[DEVICE]
+    uplink = _best(world, request) if world.nodes[node].num_hops > 1 else world.nodes[node].first_hop
+    request.hops[UPLINK] = uplink
+    request.nodes[EDGE] = world.hops[uplink].upper
+    request.hops[WAN] = world.nodes[request.nodes[EDGE]].first_hop
+    request.nodes[CLOUD] = world.hops[request.hops[WAN]].upper
+
+
+def _best(world: World, request: SimulatedRequest) -> int:
+    node = request.nodes[DEVICE]
+    router = world.devices[node].router
+    num_usable = 0
+    for hop in hops.of_node(world, node):
+        num_usable += is_usable(world, hop, request)
+    best = world.nodes[node].first_hop
+    least = math.inf
+    index = 0
+    for hop in hops.of_node(world, node):
+        if is_usable(world, hop, request):
+            _update_route(world, hop)
+            score = routes.score(router, world.hops[hop].route, index, num_usable)
+            index += 1
+            if score < least:
+                best = hop
+                least = score
+    routes.note_choice(router, world.hops[best].route)
+    world.hops[best].route.last_turn = router.turn
+    return best
+
+
+def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
+    """Whether the edge of a hop is reachable. After a pause there must be time to notice its loss, unless the device is too slow."""
+    hop = world.hops[index]
+    if hop.heartbeat.is_unconfirmed and 0 <= device.spare_s(world, request) < SAFETY * heartbeat.patience_s(hop.heartbeat, hop.estimate):
+        return False
+    return hop.heartbeat.is_reachable
+
+
+def outstanding_bytes(world: World, index: int) -> float:
+    """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged."""
+    hop = world.hops[index]
+    num_bytes = 0.0
+    for transfer in hops.transfers_of(world, index):
+        num_bytes += transfer.num_bytes
+    place = world.devices[hop.lower].first_open
+    while place != NO_REQUEST:
+        other = world.requests[place]
+        place = other.following
+        if device.follows_decision(other) and not other.was_sent and world.hops[other.hops[UPLINK]].owner == hop.owner:
+            num_bytes += hops.bytes_of(other, DEVICE)
+    return num_bytes
+
+
+def _own_requests(world: World, index: int) -> tuple[int, int]:
+    """The number of a device's requests on the route of a hop, and their bytes for the wan."""
+    number = wan_bytes = 0
+    place = world.devices[world.hops[index].lower].first_open
+    while place != NO_REQUEST:
+        other = world.requests[place]
+        place = other.following
+        if device.follows_decision(other) and other.demand.top > DEVICE and other.hops[UPLINK] == index:
+            number += 1
+            wan_bytes += hops.bytes_of(other, EDGE)
+    return number, wan_bytes
+
+
+def _update_route(world: World, index: int) -> None:
+    hop = world.hops[index]
+    edge = world.nodes[hop.upper]
+    report = hop.above
+    route = hop.route
+    overdue_s = link_estimate.overdue_s(hop.estimate, hops.transfers_of(world, index), world.env.now_s)
+    route.num_own, wan_bytes = _own_requests(world, index)
+    route.edge.rate_bytes_per_s = hop.estimate.rate_bytes_per_s
+    route.edge.queue_s = outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
+    route.edge.delay_s = hop.estimate.delay_s
+    route.edge.backlog_s = hop.queue.backlog_s
+    route.edge.time_factor = edge.time_factor
+    route.cores = edge.cores
+    route.reaches_cloud = report.reaches_cloud
+    route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
+    route.cloud.queue_s = wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
+    route.cloud.delay_s = report.wan_delay_s
+    route.cloud.backlog_s = report.cloud.backlog_s
+    route.edge_jobs = contention_of(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]

@@ -1,0 +1,174 @@
+"""The routes of a device: what it knows about each, and which one a request takes. The rules are in runtime/routes.py."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from drlctl.runtime import routes
+from drlctl.runtime.messages import Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
+from drlctl.runtime.messages.telemetry import NO_CONTENTION
+from drlctl.runtime.node.device.hedging import device_only
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.contention import contention_of
+from drlctl.runtime.protocol.peers.table import Peer
+from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.topology import Topology
+
+UNKNOWN_LINK = LinkView(rate_bytes_per_s=1e6, delay_s=0.0, outstanding_bytes=0.0, age_s=1e3)
+UNKNOWN_NODE = NodeView(backlog_s=0.0, num_waiting=0, num_own=0, age_s=1e3, reachable=False)
+NO_ROUTE = RouteView(name="", edge=UNKNOWN_NODE, cloud=UNKNOWN_NODE, uplink=UNKNOWN_LINK, wan=UNKNOWN_LINK)
+SAFETY = 1.5
+"""Factor on the time to notice a loss, because the device may be slower than expected after a pause."""
+
+
+class Routes:
+    """The routes of the device with these unfinished `requests`."""
+
+    def __init__(self, node: NodeMachine, topology: Topology, requests: Mapping[int, DeviceRequest]) -> None:
+        self._node = node
+        self._topology = topology
+        self._requests = requests
+        self._chooses = topology.routing_in_force != "home"
+        self._tells_cores = self._chooses or bool(topology.edges)
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget earlier requests."""
+        self._router: routes.Router | None = None
+        self._last_turns: dict[bytes, int] = {}
+
+    def choose(self, request: DeviceRequest, at_s: float) -> tuple[RouteView, tuple[RouteView, ...]]:
+        """Give a request its route. Returns the view of it, and those of all routes if there are several."""
+        task = request.task
+        peers = self._node.peers.routes
+        failing = [peer.breakers.avoided(at_s) for peer in peers]
+        views = [self._view(peer, task, avoided, at_s) for peer, avoided in zip(peers, failing, strict=True)]
+        if len(views) < 2:
+            task.route = peers[0].name if self._chooses and peers else None
+            return views[0] if views else NO_ROUTE, ()
+        reachable = [index for index, view in enumerate(views) if view.edge.reachable]
+        working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
+        router = self._router_for(request)
+        known = {index: self._route(peers[index], views[index]) for index in working}
+        best = working[min(range(len(working)), key=lambda place: routes.score(router, known[working[place]], place, len(working)))]
+        routes.note_choice(router, known[best])
+        task.route = peers[best].name
+        self._last_turns = {peer.name: self._last_turns.get(peer.name, 0) for peer in peers} | {task.route: router.turn}
+        return views[best], tuple(views)
+
+    def choose_unseen(self, request: DeviceRequest, at_s: float) -> None:
+        """The same for a request whose client has decided it, so that nobody needs an observation."""
+        if self._chooses:
+            self.choose(request, at_s)
+
+    def take(self, task: Task, name: str) -> bool:
+        """Give a task the route that its decision names. False if there is none of that name."""
+        peer = next((peer for peer in self._node.peers.routes if peer.label == name), None)
+        if peer is not None and self._chooses:
+            task.route = peer.name
+        return peer is not None
+
+    def offloads(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
+        """A decision sends a request up. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
+        task = request.task
+        up = self._node.peers.up_for(task)
+        if up is not None and up.heartbeat.is_unconfirmed:
+            heartbeat.confirm_within(up.heartbeat, up.estimate, self._spare_s(task, at_s) / SAFETY, at_s)
+        if self._router is not None:
+            slowdowns = {node.tier: node.slowdown(task.hosted.version) for node in self._node.speeds}
+            tiers: tuple[Tier, ...] = ("edge", "cloud")
+            edge_s, cloud_s = (task.hosted.manifest.expected_s(decision, tier) * (slowdowns.get(tier) or 1.0) for tier in tiers)
+            routes.note_request(self._router.usual, request.uplink_bytes, edge_s, request.wan_bytes, cloud_s)
+
+    def _router_for(self, request: DeviceRequest) -> routes.Router:
+        if self._router is None:
+            topology = self._topology
+            name = self._node.identity.name
+            self._router = routes.new_router(topology.routing_in_force, name, topology.num_devices, request.submit.deadline_s)
+        return self._router
+
+    def _route(self, peer: Peer, view: RouteView) -> routes.Route:
+        return routes.Route(
+            edge=routes.leg_of(view.uplink, view.edge.backlog_s, view.edge.time_factor),
+            cloud=routes.leg_of(view.wan, view.cloud.backlog_s, 1.0),
+            reaches_cloud=view.cloud.reachable,
+            cores=max(view.edge.cores, 1),
+            num_own=sum(other.uplink_bytes > 0 and other.task.route == peer.name for other in self._requests.values()),
+            edge_jobs=view.contention[0],
+            last_turn=self._last_turns.get(peer.name, 0),
+        )
+
+    # ------------------------------------------------------------ views
+
+    def _view(self, peer: Peer, task: Task, failing: list[Tier], at_s: float) -> RouteView:
+        up = peer.connection
+        unsent_bytes = wan_bytes = on_edge = in_cloud = 0
+        same_link = [None, up.name, *(other.name for other in up.on_same_link)]
+        for other in self._requests.values():
+            if not other.task.handed_at_s and other.task.route in same_link:
+                unsent_bytes += other.uplink_bytes
+            if other.task.route is None or other.task.route == up.name:
+                wan_bytes += other.wan_bytes
+                on_edge += other.computes_on[1]
+                in_cloud += other.computes_on[2]
+        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
+        avoided = self._avoided(up, task, failing, at_s)
+        known = {node.tier: node for node in up.telemetry(at_s) if node.tier not in avoided}
+        edge = self._edge_view(known["edge"], on_edge, task) if "edge" in known else UNKNOWN_NODE
+        cloud = node_view(known["cloud"], in_cloud) if "cloud" in known else UNKNOWN_NODE
+        return RouteView(
+            name=peer.label,
+            edge=edge,
+            cloud=cloud,
+            uplink=uplink,
+            wan=replace(wan, outstanding_bytes=wan_bytes),
+            neighbours_load=up.others_load,
+            contention=_contention(up, edge, cloud, wan) if any(up.others_shares) else NO_CONTENTION,
+        )
+
+    def _edge_view(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
+        """A cost model that follows reported speeds has those of the home edge, so other edges are compared with that."""
+        if not self._tells_cores:
+            return node_view(edge, num_own)
+        home = (*self._node.speeds, edge)[1]
+        return node_view(edge, num_own, edge.time_factor_to(home, task.hosted.version), edge.cores)
+
+    def _avoided(self, up: Connection, task: Task, avoided: list[Tier], at_s: float) -> list[Tier]:
+        """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
+
+        A tier is doubtful if it has failed lately, as those in `avoided`. After a pause all are, unless there is time to notice their loss
+        and then compute.
+        """
+        if avoided or up.heartbeat.is_unconfirmed:
+            spare_s = self._spare_s(task, at_s)
+            if spare_s < 0:
+                avoided = []
+            elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.patience_s(up.heartbeat, up.estimate):
+                avoided = ["edge", "cloud"]
+        other = up.other_version(task.model, task.hosted.version, with_cloud=True)
+        return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
+
+    def _spare_s(self, task: Task, at_s: float) -> float:
+        """The time that would be left if the device computed the whole network now."""
+        scheduler = self._node.scheduler
+        alone_s = scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
+        return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
+
+
+def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:
+    """The view of a node that has sent this report."""
+    return NodeView(
+        backlog_s=node.backlog_s, num_waiting=node.num_waiting, num_own=num_own, age_s=node.age_s, loaded=node.loaded,
+        time_factor=time_factor, cores=cores,
+    )  # fmt: skip
+
+
+def _contention(up: Connection, edge: NodeView, cloud: NodeView, wan: LinkView) -> tuple[float, float, float]:
+    edge_share, cloud_share = (*up.others_shares, 0.0)[:2]
+    edge_jobs, cloud_jobs = (*(node.mean_jobs for node in up.last_telemetry), 0.0, 0.0)[:2]
+    return contention_of(edge_share, cloud_share, edge_jobs, wan.mean_jobs, cloud_jobs, max(0, edge.num_waiting), max(0, cloud.num_waiting))

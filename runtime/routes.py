@@ -1,0 +1,185 @@
+"""Routes: the ways that a request can take from its node, how long they take, and the rules that choose one.
+
+    device --- uplink --- edge --- wan --- cloud        one route for each edge that the device reaches
+
+A device chooses the route first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works with any number
+of edges, and an edge that joins needs no training. The compiled simulator compiles this module.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from dataclasses import dataclass, field
+from typing import Literal, get_args
+
+from drlctl.runtime.messages import LinkView
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+from drlctl.runtime.transport.tcp_model import random_fraction
+
+Routing = Literal["home", "round-robin", "least-outstanding", "two-choices", "c3", "price"]
+ROUTINGS: tuple[Routing, ...] = get_args(Routing)
+HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTINGS))
+SMOOTHING = 0.1
+"""Weight of the latest request in a moving average."""
+OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
+"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. A threefold change of one changed the cost by less than 2 %."""
+MOST_CLOUD_SHARE = 0.5
+"""The edge always counts for half, so that a device that has used only the cloud finds a good edge again."""
+
+
+@dataclass(slots=True)
+class Leg:
+    """A link and the server at its end."""
+
+    queue_s: float = 0.0
+    """Until the link has sent what is waiting for it."""
+    rate_bytes_per_s: float = 1e12
+    delay_s: float = 0.0
+    backlog_s: float = 0.0
+    """Of the server."""
+    time_factor: float = 1.0
+    """Computations take this many times as long there as on the usual machine of its tier."""
+
+
+@dataclass(slots=True)
+class Route:
+    """What a device knows about one of its routes."""
+
+    edge: Leg = field(default_factory=Leg)
+    cloud: Leg = field(default_factory=Leg)
+    reaches_cloud: bool = False
+    cores: int = 1
+    """Of the edge, like the following."""
+    num_own: int = 0
+    """Unfinished requests of this device."""
+    edge_jobs: float = 0.0
+    """Jobs of other devices (runtime/protocol/peers/contention.py)."""
+    last_turn: int = 0
+    """`Router.turn` when the device last chose it."""
+
+
+@dataclass(slots=True)
+class Usual:
+    """Moving averages of the device's requests that left it."""
+
+    uplink_bytes: float
+    edge_s: float
+    """Of those that the edge computes, on the usual machine."""
+    wan_bytes: float = 0.0
+    """Of those that the cloud computes, like the next."""
+    cloud_s: float = 0.0
+    cloud_share: float = 0.0
+
+
+@dataclass(slots=True)
+class Router:
+    """The rule of one device, and its memory."""
+
+    rule: int
+    """Index into ROUTINGS."""
+    salt: int
+    """Determines its random choices."""
+    num_devices: int
+    """That share the edges."""
+    usual: Usual
+    turn: int = 0
+    """Choices so far."""
+    crowd: float = 0.0
+    """Moving average of the jobs of other devices on the edges that it has chosen."""
+
+
+def leg_of(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
+    """A leg from the view of its link."""
+    queue_s = link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S) + link.overdue_s
+    return Leg(queue_s, link.rate_bytes_per_s, link.delay_s, backlog_s, time_factor)
+
+
+def finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
+    """Seconds from now until a leg's server has computed work that is ready for its link in `start_s`. The way back takes `delay_s` more.
+
+    A reported backlog counts whatever its age, because new work replaces what was done since. envs/cost/predictor.py computes the same
+    for many decisions at once.
+    """
+    arrives_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S) + leg.delay_s
+    return max(arrives_s, leg.backlog_s) + work_s * leg.time_factor if work_s else arrives_s
+
+
+def new_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
+    """The router of a device that has sent nothing yet. It assumes a small request that needs a tenth of its deadline on the edge."""
+    return Router(ROUTINGS.index(routing), zlib.crc32(device.encode()), num_devices, Usual(uplink_bytes=4096.0, edge_s=deadline_s / 10))
+
+
+def note_request(usual: Usual, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
+    """A decision sends a request to an edge."""
+    usual.uplink_bytes = _smoothed(usual.uplink_bytes, uplink_bytes)
+    usual.edge_s = _smoothed(usual.edge_s, edge_s)
+    usual.wan_bytes = _smoothed(usual.wan_bytes, wan_bytes)
+    usual.cloud_s = _smoothed(usual.cloud_s, cloud_s)
+    usual.cloud_share += SMOOTHING * ((cloud_s > 0) - usual.cloud_share)
+
+
+def note_choice(router: Router, route: Route) -> None:
+    """The rule has chosen this route."""
+    router.turn += 1
+    router.crowd += SMOOTHING * (route.edge_jobs - router.crowd)
+
+
+def _smoothed(mean: float, value: float) -> float:
+    return mean + SMOOTHING * (value - mean) if mean and value else max(mean, value)
+
+
+def score(router: Router, route: Route, index: int, num_routes: int) -> float:
+    """The rule takes the route with the least score, and the first of equal ones. `index`: among the `num_routes` that work now."""
+    age = route.last_turn / (router.turn + 1)
+    if router.rule == ROUND_ROBIN:
+        return age
+    if router.rule == LEAST_OUTSTANDING:
+        return route.num_own + age
+    if router.rule == TWO_CHOICES:
+        return _answer_s(route, router.usual) if _is_drawn(router, index, num_routes) else math.inf
+    if router.rule == C3:
+        return _c3_s(router, route)
+    return _price_s(router, route, index)
+
+
+def _answer_s(route: Route, usual: Usual) -> float:
+    """Until the edge's answer to a usual request is back."""
+    return finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
+
+
+def _is_drawn(router: Router, index: int, num_routes: int) -> bool:
+    """Whether a route is one of two random ones. Source: Mitzenmacher, IEEE TPDS 12(10), 2001."""
+    first = int(random_fraction(router.salt, 2 * router.turn) * num_routes)
+    step = 1 + int(random_fraction(router.salt, 2 * router.turn + 1) * (num_routes - 1))
+    return index == first or index == (first + step) % num_routes
+
+
+def _c3_s(router: Router, route: Route) -> float:
+    """The time on the link, plus the cube of the estimated queue in service times. Source: Suresh et al., NSDI 2015, section 3.1."""
+    link_s = finish_s(route.edge, 0.0, router.usual.uplink_bytes, 0.0) + route.edge.delay_s
+    queue = 1 + route.num_own * router.num_devices + route.edge_jobs
+    return link_s + queue**3 * router.usual.edge_s * route.edge.time_factor / route.cores
+
+
+def _price_s(router: Router, route: Route, index: int) -> float:
+    """The time of a usual request, the time that it takes from other jobs there, and chance.
+
+    Devices that act on the same old reports rush to the same edge. So the more others there are, the less a reported backlog counts, and
+    the more the choice is drawn in proportion to capacity. Source: Dahlin, Interpreting stale load information, IEEE TPDS 11(10), 2000.
+    """
+    usual = router.usual
+    edge = route.edge
+    arrives_s = finish_s(edge, 0.0, usual.uplink_bytes, 0.0)
+    work_s = usual.edge_s * edge.time_factor
+    wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
+    imposed_s = work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
+    on_edge_s = arrives_s + wait_s + work_s + imposed_s
+    in_cloud_s = 2 * on_edge_s
+    if route.reaches_cloud:
+        in_cloud_s = finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
+    cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
+    chance = max(random_fraction(router.salt, 32 * router.turn + index), 1e-9)
+    drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)  # Gumbel's trick
+    spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
+    return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * drawn
