@@ -16,7 +16,6 @@ from scipy.stats import binomtest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache, Sketcher
 from drlctl.runtime.inference.cache.fingerprint import payload_digest
-from drlctl.runtime.inference.difficulty import difficulty_features
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.codecs.payload import pack
@@ -34,7 +33,6 @@ def main() -> None:
     for name, work in (
         ("digest", lambda image: payload_digest(pack([image]))),
         ("digest and sketch", lambda image: fingerprint(image, sketcher)),
-        ("difficulty features", difficulty_features),
         ("full model", lambda image: engine.run("fp32", 0, engine.manifest.num_stages, 2, [image])),
     ):
         print(f"{name:20} {1e6 * median_s(work, list(images)):7.0f} us per image")

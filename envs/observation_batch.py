@@ -88,7 +88,6 @@ class RawState:
     """N observations as a float64 matrix [fields, N], with an attribute for each row in RAW_FIELDS.
 
     `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
-    `difficulty` is float64 [predicted exits, N], or None without difficulty prediction.
     `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
     `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
     `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
@@ -98,7 +97,7 @@ class RawState:
     `contention` is float64 [3, N], as in Observation, or None if all are 0.
     """
 
-    __slots__ = ("contention", "difficulty", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
+    __slots__ = ("contention", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -136,7 +135,6 @@ class RawState:
     def __init__(
         self,
         matrix: FloatArray,
-        difficulty: FloatArray | None = None,
         job: FloatArray | None = None,
         loaded: Sequence[Loaded] | None = None,
         file_bytes: FloatArray | None = None,
@@ -147,7 +145,6 @@ class RawState:
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
-        self.difficulty = difficulty
         self.job = job
         self.loaded = loaded
         self.file_bytes = file_bytes
@@ -166,7 +163,6 @@ class RawState:
     @classmethod
     def from_observation(cls, observation: Observation) -> RawState:
         """Convert one observation, with N = 1."""
-        difficulty = np.array(observation.difficulty).reshape(-1, 1) if observation.difficulty else None
         job = job_column(observation.job) if observation.job is not None else None
         matrix = np.array(_values(observation), dtype=np.float64).reshape(-1, 1)
         file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
@@ -175,20 +171,14 @@ class RawState:
         contention = np.array(observation.contention).reshape(-1, 1) if any(observation.contention) else None
         own = _machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
-        return cls(matrix, difficulty, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
+        return cls(matrix, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
         """Convert several observations, in their order.
 
-        Raises InvalidInput if some of them lack the difficulty or the training job that others have.
+        Raises InvalidInput if some of them lack the training job that others have.
         """
-        numbers = {len(observation.difficulty) for observation in observations}
-        if len(numbers) > 1:
-            raise InvalidInput(f"all observations must have the difficulty of equally many exits, got {sorted(numbers)}")
-        difficulty = (
-            np.array([observation.difficulty for observation in observations], dtype=np.float64).T.copy() if numbers - {0} else None
-        )
         jobs = [job_column(observation.job) for observation in observations if observation.job is not None]
         if len(jobs) not in (0, len(observations)):
             raise InvalidInput(f"all observations or none must have a training job, got {len(jobs)} of {len(observations)}")
@@ -201,7 +191,6 @@ class RawState:
         machines = list(map(_machines, observations))
         return cls(
             matrix,
-            difficulty,
             job=np.concatenate(jobs, axis=1) if jobs else None,
             loaded=list(map(_loaded, observations)),
             file_bytes=file_bytes,
@@ -213,11 +202,9 @@ class RawState:
 
     def part(self, columns: slice) -> RawState:
         """A range of the observations, without a copy."""
-        difficulty = self.difficulty
         job = self.job
         return RawState(
             self.matrix[:, columns],
-            difficulty[:, columns] if difficulty is not None else None,
             job[:, columns] if job is not None else None,
             self.loaded[columns] if self.loaded is not None else None,
             self.file_bytes[columns] if self.file_bytes is not None else None,

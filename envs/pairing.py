@@ -48,6 +48,8 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
         whole = profile.num_stages
         on_edge = [name for name, info in profile.variants.items() if info.can_run((0, whole), whole)]
         chosen = msgspec.structs.replace(chosen, background=msgspec.structs.replace(background, variant=min(on_edge or profile.variants)))
+    if profile.models:  # a cascade is a decision with early exit
+        chosen = msgspec.structs.replace(chosen, techniques=msgspec.structs.replace(chosen.techniques, early_exit=True))
     if profile.scenario_digest != chosen.topology_digest():
         chosen, profile = _on_common_machines(chosen, profile)
     _check_measured(chosen, profile)

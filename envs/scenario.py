@@ -34,8 +34,6 @@ class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     halves both sides. They have no effect on models whose input is no picture."""
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough."""
-    difficulty: bool = False
-    """Whether the device predicts, for each input, how likely each exit is wrong, and adds this to the observation."""
 
     def __post_init__(self) -> None:
         if "identity" not in self.codecs or len(set(self.codecs)) != len(self.codecs):
@@ -154,9 +152,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise ValueError(
                     "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges and routing"
                 )
-        if self.techniques.difficulty != self.topology.device.difficulty:
-            device = msgspec.structs.replace(self.topology.device, difficulty=self.techniques.difficulty)
-            msgspec.structs.force_setattr(self, "topology", msgspec.structs.replace(self.topology, device=device))
 
     @property
     def num_devices(self) -> int:

@@ -33,9 +33,15 @@ NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
     """Convert plain data to a typed configuration. Raises InvalidConfig with the key and the allowed keys."""
     try:
-        return msgspec.convert(data, kind)
+        return msgspec.convert(_without_retired(data), kind)
     except msgspec.ValidationError as exc:
         raise InvalidConfig(f"{origin}: {exc}{_value_given(str(exc), data)}{_allowed(str(exc), kind)}") from exc
+
+
+def _without_retired(data: dict[str, Any]) -> dict[str, Any]:
+    """The data without `difficulty = false`, a key that earlier versions wrote into every scenario."""
+    kept = {key: value for key, value in data.items() if key != "difficulty" or value is not False}
+    return {key: _without_retired(value) if isinstance(value, dict) else value for key, value in kept.items()}
 
 
 def check_ranges(config: msgspec.Struct) -> None:

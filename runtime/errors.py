@@ -10,7 +10,6 @@
     |   |   `-- MissingFile                  missing or corrupt file of a model; it can be fetched
     |   |-- InvalidModel                 a network that cannot be imported, exported or cut
     |   |-- InvalidBundle                corrupt policy bundle, or one for another catalogue
-    |   |-- InvalidPredictor             corrupt predictor file, or one for other features
     |   |-- InvalidCheckpoint            corrupt training state, or one of another model
     |   |-- InvalidProfile               corrupt profile file, or one of another model
     |   |   `-- InvalidTable                 table of measurements without what a profile needs
@@ -86,10 +85,6 @@ class InvalidBundle(InvalidInput):
 
 class InvalidRelease(InvalidInput):
     """A release is damaged, not trusted, or does not fit the site."""
-
-
-class InvalidPredictor(InvalidInput):
-    """A predictor file that is corrupt, or for other features."""
 
 
 class InvalidProfile(InvalidInput):

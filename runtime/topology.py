@@ -30,7 +30,6 @@ UNPROFILED_TIER_KEYS = (
     "max_input_bytes",
     "cache",
     "filter",
-    "difficulty",
     "tenancy",
     "batching",
     "handover",
@@ -76,8 +75,6 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Result cache: answers for inputs that come again. Default: no cache."""
     filter: FilterConfig | None = None
     """Device only: frame filter, which repeats the last answer for a frame that has not changed. Default: no filter."""
-    difficulty: bool = False
-    """Device only: predict how likely each exit is wrong. In a scenario, set `techniques.difficulty` instead."""
     tenancy: TenancyConfig = ONE_TENANT
     """Tenants that share the node."""
     batching: BatchingConfig = NO_BATCHING
@@ -258,7 +255,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             require(self.tier(name).handover is None, f"{name}.handover: only edges hand work over; move it to edge.handover")
         for name in TIERS[1:]:
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
-            require(not self.tier(name).difficulty, f"{name}.difficulty: only the device predicts it; move it to device.difficulty")
 
     def _count_named(self, key: str, groups: Mapping[str, NodeGroup]) -> None:
         if groups:
@@ -377,8 +373,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return MISSED_PERIODS * self.telemetry_period_s if self.peer_timeout_s is None else self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
-        """The topology for profiles: one device and one edge, all models in memory, and no cache, filter, predictor or hand-over."""
-        plain = {"cache": None, "filter": None, "difficulty": False, "handover": None, "model_memory_bytes": None}
+        """The topology for profiles: one device and one edge, all models in memory, and no cache, filter or hand-over."""
+        plain = {"cache": None, "filter": None, "handover": None, "model_memory_bytes": None}
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
         return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud, distribute=False)
 

@@ -120,7 +120,7 @@ class MuLinUCB(Bandit):
         model = device_to_edge(decisions, (last,), "mu-linucb (fp32, cuts (j, end))")
         cuts = Cuts(model)
         sent = model.mean("uplink_bytes")
-        stages = np.array([model.exit_ends[last] - decision.cuts[0] for decision in model.decisions])
+        stages = np.array([model.exit_ends[decision.exit] - decision.cuts[0] for decision in model.decisions])
         described = np.stack([cuts.edge_s[:, 0], stages, sent, cuts.leaves_device[:, 0]], axis=1)
         self._xs = described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])  # lengths up to 1
         self._device = cuts.device_s[:, 0] / model.deadline_s

@@ -54,10 +54,13 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
 def device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
 
-    A picture can be sent in every accurate format.
+    A picture can be sent in every accurate format.  For a task, all on the device means its first model.
     """
     wanted = frozenset(exits)
-    found = select(cost_model, lambda d, end: is_plain(d) and d.exit in wanted and d.cuts[1] == end, what)
+    is_task = bool(cost_model.models)
+    found = select(
+        cost_model, lambda d, end: is_plain(d) and (d.exit in wanted or (is_task and d.cuts[0] == end)) and d.cuts[1] == end, what
+    )
     return cost_model.restrict([each for decision in found for each in accurate_formats(cost_model, decision)])
 
 

@@ -50,10 +50,6 @@ SCHEMA_OF_DIGEST = {
     "114a5fe686da2e7e": "1+job",
     "b2a9ed00246cd857": "1+loading",
     "e3a67330a343d5ae": "1+loading+job",
-    "fcc154757aeaa310": "1+difficulty",
-    "e4123010497375b5": "1+difficulty+job",
-    "2f4697db4b4484bb": "1+difficulty+loading",
-    "967d9cab8a015c28": "1+difficulty+loading+job",
 }
 """Some bundles name the features of version 1 by these digests.  Delete this table when that version ends."""
 
@@ -188,7 +184,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_decides(self, cost_model: CostModel) -> None:
         """Raise InvalidBundle if the bundle cannot decide in the scenario of this cost model."""
-        self.check_difficulty(cost_model)
         self.check_taus(cost_model.job)
         self.check_features(cost_model)
         self.check_exits(cost_model.exit_ends)
@@ -208,15 +203,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidBundle(
                 f"the bundle was trained for catalogue {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
                 "because the model, topology or objective differs; train a bundle for this scenario"
-            )
-
-    def check_difficulty(self, cost_model: CostModel) -> None:
-        """Raise InvalidBundle unless observations predict errors for the same exits as in the bundle's training."""
-        trained, given = (tuple((exit.variant, exit.exit) for exit in each.difficulty) for each in (self.manifest.cost_model, cost_model))
-        if trained != given:
-            raise InvalidBundle(
-                f"the bundle was trained with error predictions for {_exits(trained)}, got predictions for {_exits(given)},"
-                " because the profile or techniques.difficulty differs; train a bundle for this scenario"
             )
 
     def check_features(self, cost_model: CostModel) -> None:
@@ -253,10 +239,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
 def _taus(taus: tuple[int, ...]) -> str:
     return f"tau among {', '.join(map(str, taus))}" if taus else "no tau"
-
-
-def _exits(targets: tuple[tuple[str, int], ...]) -> str:
-    return ", ".join(f"{variant} exit {exit}" for variant, exit in targets) or "no exit"
 
 
 def pack_bundle(bundle: Bundle, key: OwnKey | None = None) -> Bundle:

@@ -201,6 +201,8 @@ def _show(answer: Answer) -> None:
         print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_values(tensor)}")
     for left_out in answer.notes:
         print_text(f"note        {left_out}")
+    if answer.answered_by not in ("", answer.model):
+        print_text(f"model       {answer.answered_by}")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.handed_over:

@@ -9,7 +9,6 @@ from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import saving_text
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
-from drlctl.runtime.inference.difficulty import DifficultyCard
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.settings import ASSUMED
@@ -20,8 +19,6 @@ from drlctl.workflows.modelling.models import Entry
 if TYPE_CHECKING:
     from drlctl.workflows.modelling.splitting import Cut, Split
 
-ADDED_FOLDER = "added as a folder"
-
 
 def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     """Print a model that was built.  `with_exits`: also how the requests of each variant leave at its exits."""
@@ -29,6 +26,22 @@ def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     _print_variants(built, wide)
     for variant, figures in built.variants.items() if with_exits else ():
         _print_exits(variant, figures, built.exit_ends, wide)
+
+
+def print_task(built: Built, wide: bool) -> None:
+    """Print the models of a task and their cascade, and the next command."""
+    _print_heading(built)
+    rows = []
+    for variant, figures in built.variants.items():
+        assert figures.confidence is not None, "a task has examples with labels"
+        times_s = [*figures.head_reference_s[:-1], figures.stage_reference_s[-1]]
+        for model, accuracy, time_s, share in zip(built.models, figures.accuracy, times_s, figures.confidence.shares, strict=True):
+            rows.append((variant, model, f"{accuracy:.1%}", f"{time_s * 1e3:.1f}", f"{share:.1%}"))
+        mean_s = (1 - figures.confidence.saved_fraction) * times_s[-1]
+        rows.append((variant, "the cascade", f"{figures.confidence.accuracy:.1%}", f"{mean_s * 1e3:.1f}", "100.0%"))
+    print_table(("variant", "model", "test accuracy", "ms", "answers in the cascade"), tuple(rows), wide=wide)
+    _print_remarks(built)
+    print_text(f"next: drlctl up --model {built.name}, or drlctl train --model {built.name}")
 
 
 def print_compressed(built: Built, wide: bool) -> None:
@@ -93,7 +106,8 @@ def _print_heading(built: Built) -> None:
     *early, num_stages = built.exit_ends
     stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
     exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
-    print_text(f"{built.name}: {stages}{exits}; version {built.version}")
+    what = f"a task of {', '.join(built.models)}" if built.models else stages + exits
+    print_text(f"{built.name}: {what}; version {built.version}")
     print_text(built.directory)
     print_text()
 
@@ -142,7 +156,7 @@ def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]
 def print_entry(entry: Entry, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
-    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else ADDED_FOLDER})")
+    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else _origin(entry)})")
     print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _inputs(entry).items())}")
     if spec is not None:
         print_text(f"training  {_training(spec)}")
@@ -159,8 +173,11 @@ def print_entry(entry: Entry, wide: bool) -> None:
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
         _show_variant(name, variant, entry.manifest, wide)
-    if entry.difficulty is not None:
-        print_difficulty(entry.difficulty, wide)
+
+
+def _origin(entry: Entry) -> str:
+    """Of a model without a specification."""
+    return f"task of {', '.join(entry.manifest.models)}" if entry.manifest is not None and entry.manifest.models else "added as a folder"
 
 
 def _training(spec: ModelSpec) -> str:
@@ -170,26 +187,6 @@ def _training(spec: ModelSpec) -> str:
         return "none"
     measured = "accuracy" if spec.has_labels else "agreement with the network's own answers"
     return f"none; {measured} measured on {spec.dataset}"
-
-
-def print_difficulty(card: DifficultyCard, wide: bool) -> None:
-    """Print how well the errors of each exit are predicted from the input, and whether the prediction is used."""
-    print_text()
-    print_text(f"prediction of errors from the input, fitted to {card.num_samples} validation pictures and evaluated on the test split:")
-    rows = tuple(
-        (
-            exit.variant,
-            str(exit.exit),
-            "yes" if exit.predicted else "no",
-            "-" if exit.auc is None else f"{exit.auc:.2f}",
-            f"{exit.log_loss:.4f}",
-            f"{exit.base_log_loss:.4f}",
-            str(exit.num_errors),
-        )
-        for exit in card.exits
-    )
-    print_table(("variant", "exit", "used", "AUC", "log loss", "log loss of the base rate", "errors"), rows, wide=wide)
-    print_text("A prediction is used if it is clearly better than the base rate.")
 
 
 def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
@@ -216,7 +213,7 @@ def _listed(entry: Entry) -> tuple[str, ...]:
         " ".join(map(_describe, _inputs(entry).values())),
         spec.dataset or "-" if spec is not None else "-",
         ", ".join(entry.variants),
-        spec.factory or "ONNX file" if spec is not None else ADDED_FOLDER,
+        spec.factory or "ONNX file" if spec is not None else _origin(entry),
     )
 
 

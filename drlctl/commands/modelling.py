@@ -1,4 +1,4 @@
-"""`drlctl models add | build | compress`: the user's own models."""
+"""`drlctl models add | build | combine | compress`: the user's own models."""
 
 from __future__ import annotations
 
@@ -220,6 +220,37 @@ def build_command(
         print_json(built)
     else:
         model_text.print_built(built, wide, with_exits=exits > 0)
+
+
+def combine_command(
+    models: Annotated[
+        list[str], typer.Argument(help="Two to four classifiers with the same classes, the smallest first.", autocompletion=complete_model)
+    ],
+    name: Annotated[str, typer.Option(help="Name of the task, which requests and commands use like that of a model.")],
+    max_loss: Annotated[
+        float,
+        typer.Option(min=0, max=1, help="Share of the requests that the cascade may get wrong although the last model gets them right."),
+    ] = 0.005,
+    wide: WideOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Combine a small and a large model into a task.
+
+    The policy then chooses for each request: one of the models, or a cascade.  A cascade asks the small model first and the large one if
+    that is unsure, and gives the small one's answer if the large one is late.  Devices load only the first model.
+    All models are measured on the examples of the last one.
+    """
+    from drlctl.commands import model_text
+    from drlctl.runtime.models.build import build_task
+    from drlctl.workflows.modelling.building import report
+
+    with ProgressLine() as progress:
+        progress(f"measuring {', '.join(models)} on the same examples", 0.0)
+        built = report(build_task(name, models, max_loss))
+    if as_json:
+        print_json(built)
+    else:
+        model_text.print_task(built, wide)
 
 
 def compress_command(

@@ -77,11 +77,9 @@ def command(
 
 def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
-    from drlctl.commands.model_text import print_difficulty
     from drlctl.runtime.energy.rapl import energy_difference
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.profiles import profile_path
-    from drlctl.workflows.modelling.models import show_model
     from drlctl.workflows.profiles.job_profiling import job_lines
     from drlctl.workflows.profiles.profiling import profile_live, scenario_of
 
@@ -116,9 +114,6 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
     if residuals.gpu_energy is not None and residuals.gpu_energy.joules is not None:
         print_text(f"GPU energy: {residuals.gpu_energy}")
     _print_variants(profile, wide)
-    difficulty = show_model(profile.model).difficulty if chosen.techniques.difficulty else None
-    if difficulty is not None:
-        print_difficulty(difficulty, wide)
     if attacked is not None:
         print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.rows(), wide=wide)
     print_text(

@@ -26,6 +26,7 @@ def how_computed(answer: Answer) -> dict[str, str | float | bool]:
     outcome = answer.outcome
     decision = outcome.decision
     return {
+        "answered_by": answer.answered_by,
         "computed_on": answer.computed_on,
         "variant": decision.variant if decision is not None else "",
         "decision": decision.label() if decision is not None else "",

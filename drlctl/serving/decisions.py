@@ -3,7 +3,6 @@
     observation of the bundle's model, finite scores           the learned policy decides      policy
     ... of another model that has a cost model                 the queue price decides         unknown_model
     ... of any other model                                     refused: the device falls back  unknown_model
-    ... with the difficulty of other exits than in training    refused: the device falls back  other_difficulty
     ... of a device whose machines or links have drifted       the corrected rule decides      drift
     ... on which the network's output is not finite            the queue price decides         non_finite
     ... on which the queue price has no answer either          refused: the device falls back  no_decision
@@ -98,7 +97,7 @@ class LoadedPolicy(NamedTuple):
     def check_successor(self, other: LoadedPolicy) -> None:
         """Raise InvalidBundle unless `other` may replace this policy.
 
-        It must have the same catalogue, features, difficulty of exits, and taus.  If this one is signed with a trusted key, the other
+        It must have the same catalogue, features and taus.  If this one is signed with a trusted key, the other
         must be too, and must not be older.
         """
         if self.bundle is None or other.bundle is None:
@@ -178,11 +177,6 @@ class GuardedPolicy:
         if not loaded.cost_model.fits_version(observation.version):
             text = f"this controller decides for version {loaded.cost_model.model_version} of {self.model}, not for {observation.version}"
             return Reply(Refused(request_id=observation.request_id, message=text), "unknown_model")
-        expected = len(loaded.cost_model.difficulty)
-        got = len(observation.difficulty)
-        if expected not in (0, got):  # a bundle without difficulty ignores it
-            text = f"the bundle was trained with the difficulty of {expected} exits, but the device sends that of {got}"
-            return Reply(Refused(request_id=observation.request_id, message=text), "other_difficulty")
         if corrected is not None and not (observation.job is not None and observation.job.tau_due):  # the rule decides no tau
             return _fall_back(corrected, observation, "drift")
         try:

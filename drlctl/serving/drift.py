@@ -23,10 +23,11 @@ from collections.abc import Sequence
 import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.comparison import RequestComparer, Times, plain_state
+from drlctl.envs.cost.comparison import RequestComparer, Times
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
+from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, NodeTelemetry, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
@@ -220,7 +221,7 @@ class DriftWatch:
 
     def _using(self, tier: Tier, observation: Observation) -> Decision | None:
         """The cheapest decision that uses the tier and leaves half of the deadline, unless a miss may be risked."""
-        raw = plain_state(observation)
+        raw = RawState.from_observation(observation)
         predicted = self.rule.predictor.run(raw)
         fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
         if not self._may_risk(tier):

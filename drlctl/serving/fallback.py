@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-import msgspec
-
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import CostModel
@@ -30,8 +28,8 @@ def load_cost_model(path: Path, signers: Collection[str] | None = None) -> CostM
 def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None = None) -> DeviceFallback:
     """The queue price on the cost model in a file or bundle.  `signers` as for `load_bundle`.
 
-    If an observation has no usable difficulty, the mean errors are used.  Raises what `load_cost_model` raises, and InvalidProfile for a
-    cost model of another model than `model`, or one in which every decision uses the edge.
+    Raises what `load_cost_model` raises, and InvalidProfile for a cost model of another model than `model`, or one in which
+    every decision uses the edge.
     """
     cost_model = load_cost_model(path, signers)
     if cost_model.model != model:
@@ -47,7 +45,6 @@ class DeviceFallback(DriftWatch):
         if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
             raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
         super().__init__(RequestComparer(cost_model), max_drift)
-        self._num_exits = len(cost_model.difficulty)
 
     def check_version(self, manifest: Manifest) -> None:
         """Raise InvalidProfile if the cost model is for another version of the model."""
@@ -59,8 +56,6 @@ class DeviceFallback(DriftWatch):
 
     def __call__(self, observation: Observation) -> Decision:
         """Decide one request."""
-        if len(observation.difficulty) != self._num_exits:  # it is from another predictor, for other exits
-            observation = msgspec.structs.replace(observation, difficulty=())
         return self.decide(observation)
 
     def read(self, report: DeviceReport, at_s: float) -> None:

@@ -46,14 +46,15 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines."""
     every = msgspec.structs.replace(build_cost_model(profile, within_profile(scenario, profile)), link_ranges=(), shortest_gap_s=0.0)
-    useful = [decision for decision, error in zip(every.decisions, every.expected_error, strict=True) if error < 1]
+    useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     return catalogue_for_any_machines(every.restrict(useful) if useful else every)
 
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
     replace = msgspec.structs.replace
-    techniques = Techniques(picture_codecs=tuple(profile.variants[profile.full_variant].codecs))
+    full = profile.variants[profile.full_variant]
+    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(full.exit_taken))
     tiers = {tier: replace(scenario.topology.tier(tier), model_memory_bytes=None) for tier in TIERS}
     topology = replace(scenario.topology, distribute=False, **tiers)
     return replace(scenario.of_model(profile.model), techniques=techniques, topology=topology, job=None)

@@ -58,8 +58,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The parts of the input that the model did not get, such as the sides of a cropped picture."""
     model: str
     """Name of the model that was asked."""
+    answered_by: str
+    """Name of the model that gave the answer: the same, or one of a task's models.  Empty if there is no answer."""
     version: str
-    """Its version.  All nodes that computed the answer have that one."""
+    """The version of `model`.  All nodes that computed the answer have that one."""
     computed_on: str
     """The tiers that computed it, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
     emulated: bool
@@ -119,6 +121,7 @@ def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manif
             tensors=_by_name(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,
+            answered_by=_answered_by(outcome, manifest),
             version=manifest.version,
             computed_on=_computed_on(outcome, manifest),
             emulated=emulated,
@@ -129,6 +132,12 @@ def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manif
     if outcome.status != "ok":
         raise _ERRORS[outcome.status](answer)
     return answer
+
+
+def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
+    if outcome.exit is None:
+        return ""
+    return manifest.models[outcome.exit] if manifest.models else manifest.model
 
 
 def _computed_on(outcome: Outcome, manifest: Manifest) -> str:

@@ -17,7 +17,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.models.build import ensure_models
-from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.progress import Progress
@@ -41,8 +40,6 @@ def in_scenario(
         own = msgspec.structs.replace(topology.tier(node.tier), providers=providers)
         topology = msgspec.structs.replace(topology, **{node.tier: own})
     folders = node.model_dirs if node.model_dirs or node.models or released else tuple(map(str, ensure_models(scenario.models)))
-    if topology.tier(node.tier).difficulty and folders:
-        ensure_difficulty(Path(folders[0]))
     return msgspec.structs.replace(
         node,
         model_dirs=folders,

@@ -17,7 +17,6 @@ import functools
 import hashlib
 import heapq
 import itertools
-import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -30,7 +29,6 @@ from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.logistic import sigmoid
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 
@@ -139,7 +137,6 @@ def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     backlogs of nodes 0..2T, outstanding seconds of links 0..2T                  0 with probability 1/2, else 2T * uniform^2
     ages of reports 0..0.5 s                                                     uniform
     edge and cloud unreachable                                                   with probability 1/30 each
-    error probabilities of exits on the input, if they are predicted             see `_difficulty`
     sizes of picture files, if inputs are files                                  log-uniform, a quarter to four times the mean
     """
     usual_s = cost_model.deadline_s
@@ -156,20 +153,8 @@ def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     raw.uplink_outstanding_bytes = _backlog(rng, 2 * usual_s, num) * raw.uplink_rate_bytes_per_s
     raw.wan_outstanding_bytes = _backlog(rng, 2 * usual_s, num) * raw.wan_rate_bytes_per_s
     raw.edge_reachable, raw.cloud_reachable = rng.random((2, num)) > 1 / 30
-    raw.difficulty = _difficulty(cost_model, num, rng) if cost_model.difficulty else None
     raw.file_bytes = _log_uniform(rng, 0.25, 4.0, num) * cost_model.files.mean_bytes if cost_model.files is not None else None
     return raw
-
-
-def _difficulty(cost_model: CostModel, num: int, rng: np.random.Generator) -> FloatArray:
-    """[predicted exits, N]: error probabilities whose log odds are normal around those of the exit's error rate.
-
-    The standard deviation is 1.5.  Half of the variance is common to all exits.
-    """
-    error = np.clip([[exit.error] for exit in cost_model.difficulty], 1e-3, 1 - 1e-3)
-    shared = rng.normal(0, 1.5 / math.sqrt(2), (1, num))
-    own = rng.normal(0, 1.5 / math.sqrt(2), (len(error), num))
-    return sigmoid(np.log(error / (1 - error)) + shared + own)
 
 
 class SampledPrices(NamedTuple):

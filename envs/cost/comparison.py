@@ -45,7 +45,7 @@ class RequestComparer:
             return {}
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)
-        latency_s = float(predictor.run_exit_paths(plain_state(observation)).latency_s[path, 0])
+        latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
         more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         if observation.tensor_bytes:
@@ -99,13 +99,6 @@ class RequestComparer:
                 del self._predictors[next(iter(self._predictors))]
             self._predictors[decision] = Predictor(self.cost_model.restrict([decision]))
         return self._predictors[decision]
-
-
-def plain_state(observation: Observation) -> RawState:
-    """The observation without the input's difficulty, which changes no time.  Every cost model can predict for it."""
-    raw = RawState.from_observation(observation)
-    raw.difficulty = None
-    return raw
 
 
 def _exit_path(single: CostModel, ended: Ended) -> int:

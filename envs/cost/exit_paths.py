@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.profiling.profile import Profile, read_bits
+from drlctl.runtime.profiling.profile import Profile, read_bits, tier_stages
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -70,15 +70,22 @@ def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -
     return right
 
 
-def decoding_tier(decision: Decision) -> int:
-    """Index of the tier that decodes a picture file: the first one that computes, or the device if it encodes the picture anew.
+def decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
+    """Indices of the tiers that decode a picture file on an exit path of `end` stages.  The tiers before the last send it as it came.
 
-    The tiers before it send the file as it came.
+    That is the first one that computes, and in a task each one.  It is only the device if that encodes the picture anew.
     """
-    p, q = decision.cuts
-    if p > 0 or is_for_pictures(decision.codec):
-        return 0
-    return 1 if q > 0 else 2
+    if is_for_pictures(decision.codec):
+        return [0]
+    computing = [tier for tier, (_, start, stop) in enumerate(tier_stages(decision.cuts, end)) if start < stop]
+    return computing if is_task else computing[:1]
+
+
+def late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
+    """The error rate of a task's first model among the examples that a decision takes to `exit`."""
+    right = right_answers(profile, decision, 0, split)
+    leaves = np.minimum(profile.exits_taken(decision.variant, split), decision.exit) == exit if decision.early_exit else None
+    return 1.0 - float(right[leaves].mean() if leaves is not None and leaves.any() else right.mean())
 
 
 def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
@@ -124,9 +131,9 @@ def _codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, spl
         if q < end:
             seconds[2] = codec.decode_s["cloud"][q]
     if profile.files is not None:
-        tier = decoding_tier(decision)
-        fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
-        seconds[tier] += fixed_s + per_byte_s * profile.files.mean_bytes(split)
+        for tier in decoding_tiers(decision, end, is_task=bool(profile.models)):
+            fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
+            seconds[tier] += fixed_s + per_byte_s * profile.files.mean_bytes(split)
     return seconds
 
 
@@ -134,7 +141,7 @@ def _bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:
     """Mean size of the message with the tensors of a cut, or with the picture file."""
     variant = profile.variants[decision.variant]
     codec = decision.codec
-    if cut == 0 and profile.files is not None and not is_for_pictures(codec):
+    if profile.is_input(cut) and profile.files is not None and not is_for_pictures(codec):
         return HEADER_BYTES + profile.files.mean_bytes(split)
     return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])
 

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import FACTS, decoding_tier, exit_paths_of
+from drlctl.envs.cost.exit_paths import FACTS, decoding_tiers, exit_paths_of, late_error
 from drlctl.envs.cost.ranges import LinkRange, link_range, median_rate, shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
@@ -36,19 +36,6 @@ from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Prof
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
-
-
-class PredictedExit(msgspec.Struct, frozen=True, kw_only=True):
-    """An exit for which observations contain the probability of an error on their input."""
-
-    variant: str
-    exit: int
-    error: float
-    """Measured error rate without codec and early exit."""
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.error <= 1:
-            raise InvalidProfile(f"the error rate of {self.variant}, exit {self.exit}, must be in 0..1, got {self.error}")
 
 
 class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -119,8 +106,6 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     deadline_s: float
     """Deadline of the scenario's workload.  Each observation has its own."""
     # The remaining fields are not in the JSON if they have their defaults, so that bundles keep their digests.
-    difficulty: tuple[PredictedExit, ...] = ()
-    """The exits that the entries of `Observation.difficulty` belong to; empty: observations have none."""
     job: JobTraits | None = None
     """The training job beside the requests."""
     files: FileInputs | None = None
@@ -147,6 +132,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Of device, edge and cloud; None: each has one."""
     speeds: tuple[Speed, Speed, Speed] | None = None
     """As in the profile.  With them, devices fit the times to the speeds that the nodes report (envs/cost/speeds.py)."""
+    models: tuple[str, ...] = ()
+    """Of a task: the model of each exit."""
+    late_error: tuple[float, ...] = ()
+    """[V] of a task: the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -164,6 +153,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 raise InvalidProfile(f"cost model: every {name} must be finite and >= 0")
         if len(self.joules) not in (0, len(self.exit_path_decision)) or not all(0 <= joules < math.inf for joules in self.joules):
             raise InvalidProfile("cost model: joules must be finite and >= 0, one for each exit path or none")
+        if len(self.late_error) != len(self.exit_path_decision) * bool(self.models) or not all(0 <= one <= 1 for one in self.late_error):
+            raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
         for name in ("load_s", "similarity"):
@@ -264,12 +255,22 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return np.array([decision.cuts for decision in self.decisions]).T[:, np.array(self.exit_path_decision)]
 
     @cached_property
+    def is_unsure(self) -> np.ndarray:
+        """bool [V]: whether the exit path leaves the device with the unsure answer of a task's first model."""
+        is_cascade = np.array([decision.early_exit for decision in self.decisions])[np.array(self.exit_path_decision)]
+        return np.array(is_cascade & (self.exit_path_cuts[0] > 0) & (self.exit_path_ends > 1) & bool(self.models))
+
+    def _decoding(self) -> Iterator[tuple[int, int]]:
+        """(exit path, index of a tier that decodes its picture file), by rising tiers."""
+        for exit_path, (owner, end) in enumerate(zip(self.exit_path_decision, self.exit_path_ends.tolist(), strict=True)):
+            yield from ((exit_path, tier) for tier in decoding_tiers(self.decisions[owner], end, is_task=bool(self.models)))
+
+    @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
         """Fact -> float64 [V]: its change for each byte by which a picture file is larger than the mean."""
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
-            for exit_path, owner in enumerate(self.exit_path_decision):
-                tier = decoding_tier(self.decisions[owner])
+            for exit_path, tier in self._decoding():
                 change[("device_s", "edge_s", "cloud_s")[tier]][exit_path] = self.files.decode_s_per_byte[tier]
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
@@ -280,8 +281,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding a picture file of mean size."""
         parts = {f"{tier}_s": np.zeros(self.num_exit_paths) for tier in TIERS}
         if self.files is not None:
-            for exit_path, owner in enumerate(self.exit_path_decision):
-                tier = decoding_tier(self.decisions[owner])
+            for exit_path, tier in self._decoding():
                 fixed_s = self.files.decode_s[tier] if self.files.decode_s is not None else 0.0
                 parts[f"{TIERS[tier]}_s"][exit_path] = fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
         return parts
@@ -304,7 +304,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         keep = [self.find(decision) for decision in decisions]
         owners = np.array(self.exit_path_decision)
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
-        per_exit_path = (*PER_EXIT_PATH[1:], *(["joules"] if self.joules else []))
+        per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
         columns = {name: tuple(getattr(self, name)[exit_path] for _, exit_path in exit_paths) for name in per_exit_path}
         for name in ("load_s", "similarity"):
             if values := getattr(self, name):
@@ -331,7 +331,8 @@ def valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) ->
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
     decisions that send the input, if the profile has them.  Codecs for tensors do not apply to picture files.  A model that is only a
-    table has the decisions whose stages were measured on their tiers.
+    table has the decisions whose stages were measured on their tiers.  A task has each model on one tier, and cascades.  Its
+    device runs only the first model.
     """
     return tuple(
         Decision(model=profile.model, variant=variant, cuts=(p, q), exit=exit, early_exit=early, codec=codec)
@@ -341,15 +342,16 @@ def valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) ->
         for p in range(end + 1)
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
+        if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
         for codec in (_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
 
 
 def _codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int) -> tuple[str, ...]:
     """The codecs that change what is sent at these cuts, after identity."""
-    for_tensors = techniques.codecs if last_cut > 0 or profile.files is None else ("identity",)
+    for_tensors = techniques.codecs if not profile.is_input(last_cut) or profile.files is None else ("identity",)
     measured = profile.variants[variant].codecs
-    return for_tensors + tuple(codec for codec in techniques.picture_codecs if first_cut == 0 and codec in measured)
+    return for_tensors + tuple(codec for codec in techniques.picture_codecs if profile.is_input(first_cut) and codec in measured)
 
 
 def build_cost_model(
@@ -381,7 +383,7 @@ def build_cost_model(
         **per_exit_path,
         split=split,
         result_bytes=float(profile.result_bytes),
-        overheads=_overheads(profile, scenario),
+        overheads=profile.overheads,
         uplink=profile.uplink,
         wan=profile.wan,
         uplink_down_bytes_per_s=median_rate(topology.uplink, profile.uplink, "uplink"),
@@ -390,7 +392,6 @@ def build_cost_model(
         compute_power=topology.compute_power,
         radio_power=topology.radio_power,
         deadline_s=scenario.workload.deadline_s,
-        difficulty=_predicted_exits(profile, split) if scenario.techniques.difficulty else (),
         job=job.traits if job is not None else None,
         files=_files(profile, split),
         similarity=_similarity(profile, chosen),
@@ -401,6 +402,8 @@ def build_cost_model(
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
         load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
+        models=profile.models,
+        late_error=tuple(late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
     )
 
 
@@ -440,25 +443,6 @@ def _load_s(profile: Profile, decision: Decision) -> tuple[float, float, float]:
     return device_s, edge_s, cloud_s
 
 
-def _overheads(profile: Profile, scenario: Scenario) -> Overheads:
-    """The profile's overheads, plus the time of predicting each input's difficulty if the scenario uses it."""
-    if not scenario.techniques.difficulty or profile.difficulty is None or not profile.difficulty.targets:
-        return profile.overheads
-    return msgspec.structs.replace(profile.overheads, base_s=profile.overheads.base_s + profile.difficulty.look_s)
-
-
-def _predicted_exits(profile: Profile, split: str) -> tuple[PredictedExit, ...]:
-    if profile.difficulty is None:
-        raise InvalidProfile(
-            f"the scenario has techniques.difficulty, but the profile of {profile.model!r} has no measurements of input difficulty;"
-            " measure it again with `drlctl profile`, or set techniques.difficulty = false"
-        )
-    return tuple(
-        PredictedExit(variant=variant, exit=exit, error=1.0 - profile.variants[variant].accuracy[split][exit])
-        for variant, exit in profile.difficulty.targets
-    )
-
-
 def _check_decision(profile: Profile, decision: Decision) -> None:
     variant = profile.variants.get(decision.variant)
     if decision.model != profile.model or variant is None:
@@ -471,6 +455,8 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
     end = profile.exit_ends[decision.exit]
     if decision.cuts[1] > end:
         raise InvalidDecision(f"cuts {decision.cuts} are after exit {decision.exit}, which needs {end} stages")
+    if profile.models and decision.cuts[0] > 1:
+        raise InvalidDecision(f"a device runs only {profile.models[0]}, so its cut is at most 1; got {decision.cuts}")
     if decision.codec not in ("identity", *variant.codecs):
         raise InvalidDecision(f"codec {decision.codec!r} was not profiled; the profile has {', '.join(('identity', *variant.codecs))}")
 

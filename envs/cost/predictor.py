@@ -22,6 +22,7 @@ These are computed for each exit path (envs/cost/exit_paths.py).  Latency, proba
 over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A predicted miss ends at the deadline and counts as a wrong answer.
+A late cascade also ends then, but with the answer of its first model, if the device has computed that in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
@@ -41,7 +42,6 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
 from drlctl.envs.cost.fleet_price import FleetPrice
-from drlctl.envs.cost.input_difficulty import ExitPathErrors
 from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, machine_factors, tensor_terms, time_factor, uses_of
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
@@ -54,7 +54,7 @@ BoolArray = npt.NDArray[np.bool_]
 
 CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 """The variables in which the expected quantities are linear: latency up to the deadline, sending time on the uplink, 1, predicted miss,
-the difference between the error probability for this input and the average, and further joules: of the radio's promotion and tail,
+the change of the error probability if a cascade is late, and further joules: of the radio's promotion and tail,
 and of a device that is slower than the usual one."""
 
 
@@ -82,7 +82,7 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     """Probability of a miss: the share of the exit paths whose predicted latency exceeds the deadline."""
     energy_joules: FloatArray
     cost: FloatArray
-    """Expected price.  It takes the input's difficulty into account if the observation has it."""
+    """Expected price."""
     allowed: BoolArray
     """False if the decision needs an unreachable tier, whose predictions are meaningless, or sends more than the request allows."""
     device_s: FloatArray
@@ -123,8 +123,6 @@ class Timeline:
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
         self.deadlines = Operand(self.inputs["deadline_s"], self.latency_s.shape)
         self.late: BoolArray = np.empty((num_rows, num), np.bool_)
-        self.error: FloatArray | None = None
-        """[V or D, N]: P(wrong) for each input; None if it does not depend on the input."""
         self.more_bytes: FloatArray | None = None
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
         self.of_tensors: FloatArray | None = None
@@ -169,8 +167,11 @@ class Predictor:
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
         self._computing_joules = cost_model.compute_power.above_idle_joules(1.0) * device_s[:, :, None]
         """[2, V, 1] of the usual device: for a file of mean size, and for each further byte."""
-        self._exit_path_errors = ExitPathErrors(cost_model, self._dtype) if cost_model.difficulty else None
-        self._exit_path_error = np.array(cost_model.expected_error, dtype)[:, None]
+        self._late_change: FloatArray | None = None
+        """[V, 1]: change of the error if a cascade is late."""
+        if cost_model.is_unsure.any():
+            self._late_change = np.subtract(cost_model.late_error, cost_model.expected_error, dtype=dtype)[:, None]
+            self._unsure_after_s = np.where(cost_model.is_unsure, cost_model.device_s, np.inf).astype(dtype)[:, None]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
         """A new predictor.  The buffers are views of each other, and copies of them would not be."""
@@ -184,7 +185,6 @@ class Predictor:
         mixed = self._mixed[raw.matrix.shape[1]]
         np.matmul(self._mixture, exit_paths.rows, out=mixed.rows[: len(ROWS)])
         mixed.contended = exit_paths.contended
-        mixed.error = self._mixture @ exit_paths.error if exit_paths.error is not None else None
         return mixed
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
@@ -205,6 +205,11 @@ class Predictor:
         deadlines = timeline.deadlines.refresh()
         np.greater(timeline.latency_s, deadlines, out=timeline.late)
         np.copyto(timeline.miss, timeline.late)
+        if self._late_change is not None:
+            own_s = self._unsure_after_s * timeline.inputs["device_time"] + self.cost_model.overheads.base_s
+            is_saved = timeline.late & (timeline["device_late"] + own_s <= deadlines)
+            timeline.miss -= is_saved
+            np.multiply(is_saved, self._late_change, out=timeline.error_change)
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         np.copyto(timeline.sending, timeline["uplink_s"])
         if self._radio is not None:
@@ -218,9 +223,6 @@ class Predictor:
             mean_joules, per_byte = self._computing_joules
             joules = mean_joules if timeline.more_bytes is None else mean_joules + per_byte * timeline.more_bytes
             timeline.waking += joules * (timeline.inputs["device_time"] - 1)
-        if self._exit_path_errors is not None:
-            timeline.error = self.exit_path_errors(raw)
-            timeline.error_change[:] = 0.0 if timeline.error is None else (timeline.error - self._exit_path_error) * (1 - timeline.miss)
         if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
             if self._files is not None and timeline.more_bytes is not None:
@@ -256,13 +258,6 @@ class Predictor:
         if timeline.of_tensors is None:
             return quantities
         return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.of_tensors[:2])
-
-    def exit_path_errors(self, raw: RawState) -> FloatArray | None:
-        """[V, N]: P(wrong) of every exit path for each input; None if the states have no difficulty.
-
-        Raises InvalidInput if the states have the difficulty of other exits than the cost model.
-        """
-        return self._exit_path_errors.all(raw.difficulty) if self._exit_path_errors is not None and raw.difficulty is not None else None
 
     def allowed(self, raw: RawState) -> BoolArray:
         """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""

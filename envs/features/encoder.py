@@ -89,7 +89,6 @@ CANDIDATE_FIELDS = (
 PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 """Index of the queue price above the best candidate's (agents/heuristics/queue_price.py).  Minus this feature is the untrained logit."""
 
-_ERROR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("error")
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 
 SCHEMA = "1"
@@ -98,7 +97,7 @@ SCHEMA = "1"
 
 def schema_of(cost_model: CostModel) -> str:
     """The version and the optional groups of the features that an `Encoder` of this cost model computes, such as `1+loading`."""
-    groups = {"difficulty": cost_model.difficulty, "loading": cost_model.load_s, "job": cost_model.job}
+    groups = {"loading": cost_model.load_s, "job": cost_model.job}
     return "+".join([SCHEMA, *(name for name, used in groups.items() if used)])
 
 
@@ -290,8 +289,6 @@ class Encoder:
         if timeline.inputs.has_machines:
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
-        if timeline.error is not None:
-            np.minimum(timeline.error.T, 1.0, out=candidates[:, :, _ERROR_INDEX])
 
     def _complete(self, timeline: Timeline, limits: _Limits) -> None:
         """Add prior cost and slack, and clip."""

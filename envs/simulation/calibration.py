@@ -112,7 +112,9 @@ def _slowest_step_s(profile: Profile) -> float:
 
 def _device_only_s(profile: Profile) -> float:
     """Seconds that the first of `calibration_decisions` computes."""
-    return sum(profile.variants[calibration_decisions(profile)[0].variant].stage_s["device"])
+    decision = calibration_decisions(profile)[0]
+    info = profile.variants[decision.variant]
+    return info.compute_s("device", 0, profile.end(decision)) + info.head_s["device"][decision.exit]
 
 
 def max_attempts(scenario: Scenario) -> int:

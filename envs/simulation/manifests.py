@@ -50,6 +50,7 @@ def tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None =
 def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:
     return Manifest(
         model=profile.model,
+        models=profile.models,
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
@@ -74,7 +75,7 @@ def _variant(profile: Profile, name: str, info: VariantProfile, split: str, tier
     inputs = input_spec or _bytes_spec(info.cut_bytes[0])
     loading = profile.loading.variants.get(name) if profile.loading is not None else None
     return VariantInfo(
-        cuts=((inputs,), *((_bytes_spec(size),) for size in info.cut_bytes[1:])),
+        cuts=tuple((inputs if profile.is_input(cut) else _bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
         segments=_segments(name, loading) if loading is not None else {},
         weights=_weights(name, loading) if loading is not None else None,
         outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),) * num_exits,

@@ -152,6 +152,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     format: int = FORMAT
     model: str
+    models: tuple[str, ...] = ()
+    """Of a task (runtime/models/building/combined.py): the model of each exit. Only the first runs on devices. Empty for one network."""
     classes: tuple[str, ...]
     """Names of the classes of a classifier or detector. Empty for other models, and for those that were not trained."""
     answer: str = "class"
@@ -204,6 +206,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         end = self.exit_ends[decision.exit]
         if decision.cuts[1] > end:
             raise InvalidDecision(f"cuts {decision.cuts} go past exit {decision.exit}, which ends after {end} stages")
+        if self.models and decision.cuts[0] > 1:
+            raise InvalidDecision(f"a device runs only {self.models[0]}, so its cut of {self.model!r} is at most 1; got {decision.cuts}")
         if decision.early_exit and not self.variants[decision.variant].exit_thresholds:
             raise InvalidDecision(f"early_exit needs calibrated thresholds, which {self.model}/{decision.variant} does not have")
         find_codec(decision.codec)
@@ -212,15 +216,19 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and a picture file."""
         info = self.variants[variant]
         expected = info.cuts[cut]
-        if specs == expected or (cut == 0 and (self.is_file(specs) or self.are_own_inputs(specs))):
+        if specs == expected or (self.is_input(cut) and (self.is_file(specs) or self.are_own_inputs(specs))):
             return
-        if cut > 0 and info.varying and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]:
+        if not self.is_input(cut) and info.varying and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]:
             return  # ONNX Runtime checks the shapes
         got = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs) or "nothing"
         want = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in expected)
-        if cut == 0 and self.own_inputs:
+        if self.is_input(cut) and self.own_inputs:
             want = ", ".join(map(str, self.own_inputs)) + (f", a picture file, or {want}" if self.pictures else "")
         raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {got}")
+
+    def is_input(self, cut: int) -> bool:
+        """Whether a cut has the request's input.  Each model of a task begins with it."""
+        return cut == 0 or cut < len(self.models)
 
     def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether the tensors of a request are those that a user's network takes."""
@@ -290,11 +298,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         between = set(self.exit_ends) if early_exit else set()
         match tier:
             case "device":
-                return [segment for segment in bodies + last if segment[0] in {0, *between}] + heads
+                every = [segment for segment in bodies + last if segment[0] in {0, *between}] + heads
+                return [segment for segment in every if segment[1] <= self.largest_segment(tier)[1]]
             case "cloud":
                 return [segment for segment in bodies if segment[1] in between] + last + heads
             case _:
                 return bodies + last + heads
+
+    def largest_segment(self, tier: Tier) -> tuple[int, int, int]:
+        """(start, stop, exit) of the most that a tier runs: the whole network, but on a device only the first model of a task."""
+        exit = 0 if self.models and tier == "device" else len(self.exit_ends) - 1
+        return 0, self.exit_ends[exit], exit
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """Whether the segment supports any batch size."""
@@ -307,6 +321,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return ()
         start, stop = self.stage_range(decision, tier)
         return tuple(exit for exit, end in enumerate(self.exit_ends[: decision.exit]) if start < end <= stop)
+
+    def has_own_answer(self, decision: Decision) -> bool:
+        """Whether the decision is a cascade that begins on the device, which then has an answer whatever happens above."""
+        return bool(self.models) and decision.early_exit and decision.cuts[0] > 0
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
         """Reference seconds of the tier's stages. With early exits, the average over requests that may stop earlier."""

@@ -1,1 +1,1 @@
-"""Inference: model segments on ONNX Runtime, batching, early exits, result caches, frame filters, difficulty prediction."""
+"""Inference: model segments on ONNX Runtime, batching, early exits, result caches, frame filters."""

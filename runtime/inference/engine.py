@@ -73,8 +73,8 @@ class Engine:
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
         self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
-        self._sessions: WeakValueDictionary[tuple[str, int, int, int | None], _Runner] = WeakValueDictionary()
-        """All sessions in memory. The runners keep them."""
+        self._sessions: WeakValueDictionary[tuple[str, SegmentFile], _Runner] = WeakValueDictionary()
+        """All sessions in memory, by variant and file. The runners keep them."""
         self._loading = threading.Lock()
         self._twin = Engine(source) if max_threads > 1 else None
         if self._twin is not None:
@@ -174,17 +174,16 @@ class Engine:
         return _Chain(runners)
 
     def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
-        runner = self._sessions.get((variant, start, stop, exit))
-        if runner is None:
-            runner = self._sessions[variant, start, stop, exit] = self._open(variant, start, stop, exit)
-        return runner
-
-    def _open(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
-        info = self._info(variant)
-        segment = info.segments.get(segment_key(start, stop, exit))
+        segment = self._info(variant).segments.get(segment_key(start, stop, exit))
         if segment is None:
             wanted = f"stages {start}..{stop}" + ("" if exit is None else f" and exit {exit}")
             raise UnknownModel(f"{self.manifest.model}/{variant} has no segment for {wanted}; exits end at {self.manifest.exit_ends}")
+        runner = self._sessions.get((variant, segment))
+        if runner is None:
+            runner = self._sessions[variant, segment] = self._open(variant, start, segment)
+        return runner
+
+    def _open(self, variant: str, start: int, segment: SegmentFile) -> _Runner:
         graph = self._graph(variant, start, segment)
         if variant not in self._providers:
             self._providers[variant] = self._rank_providers(variant, graph)
@@ -195,8 +194,8 @@ class Engine:
         return _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
 
     def _rank_providers(self, variant: str, graph: Graph) -> tuple[str, ...]:
-        """Measure providers on the whole network, or on `graph` if the file of the whole network is not here."""
-        whole = self._info(variant).segments[segment_key(0, self.manifest.num_stages, len(self.manifest.exit_ends) - 1)]
+        """Measure providers on the most that every tier runs, or on `graph` if that file is not here."""
+        whole = self._info(variant).segments[segment_key(*self.manifest.largest_segment("device"))]
         try:
             return rank_providers(self._graph(variant, 0, whole))
         except MissingFile:
@@ -248,7 +247,7 @@ class _Runner:
         self._shapes = [spec.shape for spec in self._specs]
         self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
-        self._own = OwnInputs(manifest) if start == 0 and manifest.own_inputs else None
+        self._own = OwnInputs(manifest) if manifest.is_input(start) and manifest.own_inputs else None
         self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
 
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -312,4 +311,4 @@ def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list
 def _trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
     """Random inputs for the session of a segment."""
     tensors = random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
-    return OwnInputs(manifest).convert(tensors) if cut == 0 and manifest.own_inputs else tensors
+    return OwnInputs(manifest).convert(tensors) if manifest.is_input(cut) and manifest.own_inputs else tensors

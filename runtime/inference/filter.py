@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.inference.image_features import block_means
+from drlctl.runtime.inference.thumbnails import block_means
 from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
@@ -78,7 +78,7 @@ class StreamFilter(Generic[A]):
         """The answer to the last processed frame; None before the first."""
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
-        """Check a frame by its grey thumbnail [side, side] (runtime/inference/image_features.py)."""
+        """Check a frame by its grey thumbnail [side, side] (runtime/inference/thumbnails.py)."""
         if self._reference is not None and at_s < self._reference.at_s:  # the stream has begun again
             self._reference = None
         reference = self._reference

@@ -17,7 +17,7 @@ import numpy as np
 
 from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.inference.providers import CPU
-from drlctl.runtime.messages import Speed
+from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN
 
 MEASURING_S, MOST_RUNS = 0.2, 10
@@ -39,14 +39,14 @@ class Timing(NamedTuple):
     reference_s: float
 
 
-def measure_speed(engine: Engine, must_stop: Callable[[], bool]) -> Speed | None:
-    """Run each variant in full, with one thread and with all.  None once `must_stop` says so.  Raises like `Engine.run`."""
+def measure_speed(engine: Engine, must_stop: Callable[[], bool], tier: Tier = "edge") -> Speed | None:
+    """Run each variant as far as the tier can, with one thread and with all.  None once `must_stop` says so.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
-        single[variant] = alone[variant] = _slowdown(engine, variant, must_stop)
+        single[variant] = alone[variant] = _slowdown(engine, variant, tier, must_stop)
         if not must_stop() and (threaded := engine.threaded(variant)) is not None:
-            alone[variant] = min(single[variant], _slowdown(threaded, variant, must_stop))
+            alone[variant] = min(single[variant], _slowdown(threaded, variant, tier, must_stop))
         if must_stop():
             return None
     full = manifest.full_variant
@@ -54,9 +54,9 @@ def measure_speed(engine: Engine, must_stop: Callable[[], bool]) -> Speed | None
     return Speed(tuple(alone.items()), decoding=single[full] if is_on_cpu else 1.0, speedup=min(single[full] / alone[full], MAX_SLOWDOWN))
 
 
-def _slowdown(engine: Engine, variant: str, must_stop: Callable[[], bool]) -> float:
+def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], bool]) -> float:
     manifest = engine.manifest
-    whole = (variant, 0, manifest.num_stages, len(manifest.exit_ends) - 1)
+    whole = (variant, *manifest.largest_segment(tier))
     inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
 
     def run_s() -> float:

@@ -26,7 +26,6 @@ Reason = Literal[
     "drift",
     "non_finite",
     "unknown_model",
-    "other_difficulty",
     "no_decision",
     "bad_decision",
     "peer_lost",

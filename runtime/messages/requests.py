@@ -178,7 +178,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     returned_bytes: int = 0
     """Bytes received from above for this request."""
     reuse_s: float = 0.0
-    """Part of the dwell: inspecting the input for cache, filter and difficulty."""
+    """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
     handover_s: float = 0.0
@@ -253,7 +253,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     postprocess_s: float = 0.0
     """From logits to outcome, on the device."""
     reuse_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Inspecting the input for cache, filter and difficulty, waiting for the inspection included, per tier."""
+    """Inspecting the input for cache and filter, waiting for the inspection included, per tier."""
     load_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Waiting for model segments to be in memory (for space, for files from above, for loading), per tier."""
     handover_s: float = 0.0

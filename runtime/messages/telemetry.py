@@ -212,9 +212,6 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Size of the input if it is a picture file; 0 if it is tensors."""
     max_similarity: Fraction = 1.0
     """As in Submit. Decisions that exceed it are not allowed."""
-    difficulty: tuple[float, ...] = ()
-    """Predicted probability that an exit answers this input wrongly, for each exit of each predicted variant, in the order of the
-    model's predictor (runtime/inference/difficulty.py); empty on a device without a predictor."""
     job: JobView | None = None
     """The training job that runs beside the requests; None if there is none."""
     version: Version = ""
@@ -227,7 +224,3 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The edge that the device's rule has chosen (runtime/routes.py). The fields above are those of this route."""
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
-
-    def __post_init__(self) -> None:
-        if not all(0.0 <= probability <= 1.0 for probability in self.difficulty):
-            raise ValueError(f"Observation.difficulty must be probabilities in 0..1, got {self.difficulty}")

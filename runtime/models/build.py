@@ -5,21 +5,23 @@ The code that builds is imported only if a model must be built, because that tak
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.artifacts.store import manifest_file
+from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.models.added.fitted_spec import fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
 from drlctl.runtime.models.recipes import RECIPES
-from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
+from drlctl.runtime.models.registry import add_folder, check_name, find_folder, find_spec, known_spec, register
 from drlctl.runtime.models.spec.identity import content_key, weights_key
-from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 from drlctl.runtime.progress import Progress, silent
 
 
@@ -66,6 +68,23 @@ def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | N
     directory = _ensure_in(models_dir(cache), spec, cache, progress)
     register(spec, cache, directory)
     return directory
+
+
+def build_task(name: str, models: Sequence[str], max_accuracy_loss: float, cache: Path | None = None) -> Path:
+    """Combine models, the smallest first, into a task of this name (runtime/models/building/combined.py).  It needs none of their files.
+
+    Raises InvalidConfig for a name that is invalid or taken by one of the models, and like `ensure_model` and `write_task`.
+    """
+    from drlctl.runtime.models.building.combined import write_task
+
+    check_name(name)
+    if NAME_PATTERN.fullmatch(name) is None or name in models:
+        raise InvalidConfig(f"a task needs a name of its own, of letters, digits and . _ @ + -; got {name!r}")
+    folders = [ensure_model(model, cache) for model in models]
+    key = hashlib.sha256(repr(([manifest_file(folder).sha256 for folder in folders], max_accuracy_loss)).encode()).hexdigest()
+    directory = folder_in(models_dir(cache), name, key)
+    ensure_folder(directory, partial(write_task, name, folders, known_spec(models[-1], cache), max_accuracy_loss))
+    return add_folder(directory, cache)
 
 
 class NewVersion(NamedTuple):

@@ -11,7 +11,6 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -42,7 +41,6 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     model_memory: ModelMemory | None = None
     fixed_fractions: dict[str, dict[str, float]] = {}
     """By model and variant, if the node forms batches (runtime/inference/batch_cost.py)."""
-    difficulty: Mapping[str, DifficultyPredictor] = {}
     release: HeldRelease | None = None
     """The one with which it starts; None: only `models`."""
     fallback: Fallback | None = None
@@ -88,7 +86,6 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         controller=config.controller,
         fallback=equipment.fallback,
         streams=Streams(tier.filter) if tier.filter is not None else None,
-        difficulty=equipment.difficulty,
         read=equipment.read,
     )
 

@@ -9,10 +9,8 @@ from pathlib import Path
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.inference.batch_cost import fixed_fractions
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
-from drlctl.runtime.models.difficulty import DIFFICULTY_NAME, read_difficulty
 from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision
@@ -53,8 +51,7 @@ def equipment_of(
         models=models,
         manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
         model_memory=provision.model_memory,
-        fixed_fractions=fractions or {name: fixed_fractions(engine, batching) for name, engine in provision.engines.items()},
-        difficulty=_difficulty(config),
+        fixed_fractions=fractions or {name: fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},
         release=release,
         fallback=fallback,
         trusts=edge_trust(config),
@@ -62,17 +59,3 @@ def equipment_of(
         processor=describe_processor(),
         host_cores=usable_cores(),
     )
-
-
-def _difficulty(config: NodeConfig) -> dict[str, DifficultyPredictor]:
-    """Model -> its difficulty predictor. The first model must have one, others may.
-
-    Raises InvalidPredictor if it is missing or of other weights than the model; InvalidConfig for a device without model folders.
-    """
-    if not config.topology.tier(config.tier).difficulty:
-        return {}
-    if not config.model_dirs:
-        raise InvalidConfig("difficulty prediction needs the first model's folder in model_dirs: fetched models have no predictor")
-    first, *others = map(Path, config.model_dirs)
-    folders = [first, *(folder for folder in others if (folder / DIFFICULTY_NAME).exists())]
-    return {predictor.card.model: predictor for predictor in map(read_difficulty, folders) if predictor.targets}

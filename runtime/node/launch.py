@@ -24,7 +24,6 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
@@ -291,7 +290,7 @@ def launch_nodes(
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
-    `logs` as in RunningNodes. If the topology predicts difficulty, the predictor of the first model is fitted unless it exists.
+    `logs` as in RunningNodes.
     `released`: all nodes take their models from the releases of `controller`, in place of the folders.
     Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
     """
@@ -305,8 +304,6 @@ def launch_nodes(
             raise InvalidConfig(
                 f"live devices cannot share an emulated link; remove topology.devices.{name}.per_cell, or use `--simulated`"
             )
-    if topology.device.difficulty:
-        ensure_difficulty(model_dirs[0])
     nodes = RunningNodes(entry, logs)
     try:
         device = NodeConfig(

@@ -208,6 +208,7 @@ class Pipeline:
         if event.exit is not None:
             self.remove(task)
             return [Finished(task, event.payload, event.exit)]
+        task.unsure = event.unsure if self.identity.tier == "device" else None
         _, stop = task.hosted.manifest.stage_range(task.decision, self.identity.tier)
         return self._pass_up(task, task.decision, stop, event.payload, at_s)
 
@@ -295,8 +296,9 @@ class Pipeline:
         return self.fail(task, why.status, f"{self.identity.tier}: {why.message}")
 
     def fail(self, task: Task, status: Status, message: str) -> list[Effect]:
-        """End a task without a result, unless a peer may still answer it. It is Lost then, and its device goes back to waiting."""
-        if any((held := peer.held.get(task.request_id)) is not None and held is not task for peer in self.peers.active):
+        """End a task without a result. It is only Lost if it has an unsure answer, or if a peer may still answer it."""
+        is_held = any((held := peer.held.get(task.request_id)) is not None and held is not task for peer in self.peers.active)
+        if is_held or task.unsure is not None:
             return [Lost(task, message)]
         self.remove(task)
         return [Failed(task, status, message)]

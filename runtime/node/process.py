@@ -116,7 +116,8 @@ class NodeLoop:
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
             emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
-            self._meter = stack.enter_context(closing(SpeedMeter(self._engines, wake, emulated=emulated, may_measure=provision.in_memory)))
+            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=provision.in_memory)
+            self._meter = stack.enter_context(closing(meter))
             self._meter.measure_all()
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))

@@ -89,7 +89,7 @@ class Provision(msgspec.Struct, frozen=True, kw_only=True):
                 engine.preload(self.tier)
             if manifest.pictures is not None:
                 load_formats()
-            fractions = fixed_fractions(engine, self.batching)
+            fractions = fixed_fractions(engine, self.batching, self.tier)
         copied = ModelCopied(key=key, manifest=engine.manifest, file=file, fetched_bytes=fetched_bytes, fixed_fractions=fractions, at_s=0.0)
         return copied, engine
 

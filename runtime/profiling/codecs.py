@@ -36,22 +36,26 @@ def profile_codecs(
     """Codec -> its measurements at every cut of a variant."""
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
     files = examples[SPLITS[0]].file_bytes() is not None
-    cuts = {codec: [cut for cut in range(engine.manifest.num_stages + 1) if _applies(codec, cut, files=files)] for codec in codecs}
+    every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)  # the cuts of a task are all alike
+    cuts = {codec: [cut for cut in every if _applies(codec, cut, files=files)] for codec in codecs}
     correct = {split: _correct(engine, variant, cuts, part, measured.correct[split]) for split, part in examples.items()}
     num_bytes = sum(sum(tensor.nbytes for tensor in tensors) for tensors in engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(0)))
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // num_bytes))
     timed = [engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(index)) for index in range(num_timed)]
     slower = slower_than_reference(engine, variant, measured)
+    inputs = slice(max(1, len(engine.manifest.models)))
     profiles = {}
     for codec in codecs:
-        sizes = list(measured.cut_bytes)
+        sizes = np.array(measured.cut_bytes)
         seconds = np.zeros((2, len(measured.cut_bytes)))
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
             sizes[cut] = round(float(np.mean([work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
             seconds[:, cut] = time_codec(codec, samples)
+        sizes[inputs] = sizes[0]
+        seconds[:, inputs] = seconds[:, :1]
         profiles[codec] = CodecProfile(
-            cut_bytes=tuple(sizes),
+            cut_bytes=tuple(sizes.tolist()),
             encode_s={tier: tuple((slower[tier] * seconds[0]).tolist()) for tier in TIERS},
             decode_s={tier: tuple((slower[tier] * seconds[1]).tolist()) for tier in TIERS},
             correct={split: found[codec] for split, found in correct.items() if codec in found},
@@ -125,4 +129,6 @@ def _correct(
                         right[codec][cut, exit, index] = kind.is_right(engine.run(variant, cut, end, exit, decoded), examples.labels[index])
 
     map_in_threads(answer_example, range(len(examples.labels) if lossy else 0))
+    for found in right.values():
+        found[: len(engine.manifest.models)] = found[0]
     return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}

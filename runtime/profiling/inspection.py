@@ -1,4 +1,4 @@
-"""Measurement of the time that nodes take to inspect inputs, for caches, filters and difficulty.
+"""Measurement of the time that nodes take to inspect inputs, for caches and filters.
 
 It is measured on this host and multiplied by the tier's slowdown. The shortest of many inspections counts, to exclude the host's noise.
 """
@@ -8,19 +8,14 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Sequence
 from functools import partial
-from pathlib import Path
 from timeit import timeit
 from typing import Any
 
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import load_sample, sample_indices
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.difficulty_fit import NUM_FOLDS
-from drlctl.runtime.models.difficulty import fit_difficulty, supports_difficulty
 from drlctl.runtime.node.workers.input_inspector import inspect_input
-from drlctl.runtime.profiling.profile import DifficultyProfile, write_levels
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -49,22 +44,6 @@ def measure_payload_lookup_s(slowdown: float) -> tuple[float, float]:
     )
     per_byte_s = max(0.0, large_s - small_s) / (LARGE_BYTES - SMALL_BYTES)
     return max(0.0, small_s - per_byte_s * SMALL_BYTES), per_byte_s
-
-
-def profile_difficulty(model_dir: Path, slowdown: float) -> DifficultyProfile | None:
-    """Fit the model's difficulty predictor, and record its predictions for all examples; None if it has too few, or cannot have one."""
-    if not supports_difficulty(load_manifest(model_dir)) or len(load_sample(model_dir, "validation").labels) < NUM_FOLDS:
-        return None
-    fitted = fit_difficulty(model_dir)
-    examples = load_sample(model_dir, "test")
-    manifest = load_manifest(model_dir)
-    inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
-    file_for = manifest if examples.file_bytes() is not None else None
-    return DifficultyProfile(
-        targets=fitted.predictor.targets,
-        predicted={split: write_levels(levels[:, sample_indices(levels.shape[1])]) for split, levels in fitted.levels.items()},
-        look_s=slowdown * _inspection_s(inputs, difficulty=fitted.predictor, file_for=file_for),
-    )
 
 
 def _inspection_s(inputs: Iterable[np.ndarray], **wanted: Any) -> float:

@@ -15,7 +15,6 @@ from drlctl.runtime.artifacts.manifest import segment_key
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
-from drlctl.runtime.inference.difficulty import from_levels
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
 from drlctl.runtime.newer_data import newer_file_text
@@ -185,17 +184,6 @@ def tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, int],
     return ("device", 0, p), ("edge", p, q), ("cloud", q, end)
 
 
-class DifficultyProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Predicted difficulty of each example (runtime/inference/difficulty.py)."""
-
-    targets: tuple[tuple[str, int], ...]
-    """(variant, exit) whose errors are predicted, in the order of `Observation.difficulty`. Empty if no prediction beats the base rate."""
-    predicted: dict[str, tuple[str, ...]]
-    """split -> a string per target, with three hexadecimal digits per example: P(wrong) in 4095ths."""
-    look_s: float = 0.0
-    """Seconds to predict the difficulty of an input on the device, emulated slowdown included."""
-
-
 class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Inputs that are picture files. They have different sizes, and are decoded where the first stage runs."""
 
@@ -288,6 +276,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """ISO 8601."""
     classes: tuple[str, ...]
     exit_ends: tuple[int, ...]
+    models: tuple[str, ...] = ()
+    """As in the manifest. The device's times of the models that it does not run are estimates."""
     variants: dict[str, VariantProfile]
     result_bytes: int
     """Size of a Result message."""
@@ -308,8 +298,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the model's input is a picture, so that codecs for pictures were measured."""
     files: FileProfile | None = None
     """None: inputs are tensors."""
-    difficulty: DifficultyProfile | None = None
-    """None: not measured, or the model has no difficulty predictor."""
     job: JobProfile | None = None
     """The training job that runs beside the scenario's requests; None if there is none."""
     loading: LoadingProfile | None = None
@@ -345,7 +333,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             variants={name: info.slowed(factors) for name, info in self.variants.items()},
             machines={tier: replace(one, full_model_s=one.full_model_s * factors.get(tier, 1.0)) for tier, one in self.machines.items()},
             files=self.files and self.files.slowed(factors),
-            difficulty=self.difficulty and replace(self.difficulty, look_s=self.difficulty.look_s * device),
             lookup_s=self.lookup_s * device,
             thumbnail_s=self.thumbnail_s * device,
             edge_lookup_s=self.edge_lookup_s * edge,
@@ -401,14 +388,19 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return self.files.mean_bytes("test") if self.files is not None else self.variants[self.full_variant].cut_bytes[0]
 
     def on_each_tier(self, variant: str) -> tuple[Decision, ...]:
-        """Device-only, edge-only and cloud-only with the last exit of a variant."""
-        end = self.num_stages
-        exit = len(self.exit_ends) - 1
-        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
+        """Device-only, edge-only and cloud-only with the last exit of a variant that each tier runs."""
+        last = len(self.exit_ends) - 1
+        on_device = 0 if self.models else last
+        places = (((self.exit_ends[on_device],) * 2, on_device), ((0, self.num_stages), last), ((0, 0), last))
+        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts, exit in places)
+
+    def is_input(self, cut: int) -> bool:
+        """As in the manifest."""
+        return cut == 0 or cut < len(self.models)
 
     def narrowest_cut(self, variant: str) -> int:
-        """The cut between two stages that has the fewest bytes; 0 for a model of one stage."""
-        return min(range(1, self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
+        """The cut between two stages that has the fewest bytes; 0 for a model of one stage, and for a task."""
+        return min(range(max(1, len(self.models)), self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
 
     def leakage_of(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""
@@ -432,28 +424,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         if not digits:
             raise InvalidProfile(f"the profile has no early exits for {variant!r} on {split!r}; measure it again")
         return np.frombuffer(digits.encode(), dtype=np.uint8).astype(np.int64) - ord("0")
-
-    def predicted_errors(self, split: str) -> np.ndarray:
-        """float64 [targets, num_examples]: predicted P(wrong) of each example. Raises InvalidProfile if it was not measured."""
-        if self.difficulty is None or split not in self.difficulty.predicted:
-            raise InvalidProfile(f"the profile has no predicted difficulties for {split!r}; measure it again")
-        return from_levels(read_levels(self.difficulty.predicted[split]))
-
-
-def read_levels(rows: tuple[str, ...]) -> np.ndarray:
-    """Invert `write_levels`: uint16 [rows, N]. Raises InvalidProfile for invalid digits or rows of different lengths."""
-    if not rows:
-        return np.empty((0, 0), dtype=np.uint16)
-    try:
-        levels = np.array([[int(row[at : at + 3], 16) for at in range(0, len(row), 3)] for row in rows], dtype=np.uint16)
-    except ValueError as exc:
-        raise InvalidProfile(f"predicted difficulties must be hexadecimal digits in rows of one length: {exc}; measure it again") from exc
-    return levels
-
-
-def write_levels(levels: np.ndarray) -> tuple[str, ...]:
-    """Levels [rows, N] of at most 4095 as one string per row, with three hexadecimal digits per example."""
-    return tuple("".join(f"{level:03x}" for level in row) for row in levels.tolist())
 
 
 def read_bits(text: str) -> np.ndarray:

@@ -22,14 +22,13 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.host.steal import least_disturbed
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
-from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.messages import TIERS, LinkView, Tier
 from drlctl.runtime.models.privacy.similarity import distance_correlation
-from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs, result_bytes, slower_than_reference
 from drlctl.runtime.profiling.profile import Cores, FileProfile, LinkProfile, Machine, Overheads, Profile, VariantProfile, write_bits
+from drlctl.runtime.profiling.reference import exits_taken
 from drlctl.runtime.progress import Progress, silent
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY
@@ -78,8 +77,8 @@ def measure_profile(
         for index, tier in enumerate(TIERS):
             progress(f"timing {len(manifest.variants)} variants on the {tier}", index / 4)
             with Session(context, addresses[tier]) as session:
-                times[tier], stolen[tier] = least_disturbed(partial(_time_variants, session, manifest), max_attempts)
-                thread_gains[tier] = _thread_gain(session, manifest)
+                times[tier], stolen[tier] = least_disturbed(partial(_time_variants, session, manifest, tier), max_attempts)
+                thread_gains[tier] = _thread_gain(session, manifest, tier)
                 status = session.status()
                 memory_bytes[tier] = status.telemetry[0].memory_bytes
                 providers[tier] = status.providers
@@ -114,6 +113,7 @@ def measure_profile(
         files=_profile_files(engine, model_dir, variants),
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
+        models=manifest.models,
         variants=variants,
         result_bytes=result_bytes(manifest),
         uplink=_link_profile(links, 0),
@@ -141,25 +141,28 @@ def with_threads(profile: Profile, gains: Mapping[Tier, float]) -> Profile:
     return msgspec.structs.replace(profile, machines=machines).slowed({tier: 1 / one.cores.speedup for tier, one in machines.items()})
 
 
-def _thread_gain(session: Session, manifest: Manifest) -> float:
+def _thread_gain(session: Session, manifest: Manifest, tier: Tier) -> float:
     """The time of the full model with one thread, divided by that with the node's threads; 1 if it has none."""
-    full = device_only(manifest)
-    measure = partial(session.measure, manifest.model, full.variant, 0, manifest.num_stages, full.exit)
+    measure = partial(session.measure, manifest.model, manifest.full_variant, *manifest.largest_segment(tier))
     if measure(1, threaded=True).num_threads == 1:
         return 1.0
     return statistics.median(measure(REPEATS).tier_s) / statistics.median(measure(REPEATS, threaded=True).tier_s)
 
 
-def _time_variants(session: Session, manifest: Manifest) -> VariantTimes:
-    return {variant: _time_variant(session, manifest, variant) for variant in manifest.variants}
+def _time_variants(session: Session, manifest: Manifest, tier: Tier) -> VariantTimes:
+    return {variant: _time_variant(session, manifest, variant, tier) for variant in manifest.variants}
 
 
-def _time_variant(session: Session, manifest: Manifest, variant: str) -> tuple[list[float], list[float]]:
+def _time_variant(session: Session, manifest: Manifest, variant: str, tier: Tier) -> tuple[list[float], list[float]]:
     """(seconds of each stage, seconds of each exit's head). The time of a head is that of its stage with it, minus that without it."""
 
     def median_s(start: int, stop: int, exit: int | None) -> float:
         return statistics.median(session.measure(manifest.model, variant, start, stop, exit, REPEATS).tier_s)
 
+    if manifest.models and tier == "device":
+        info = manifest.variants[variant]
+        slowdown = median_s(0, 1, 0) / manifest.reference_s(variant, 0, 1, 0)
+        return [slowdown * time_s for time_s in info.stage_reference_s], [slowdown * time_s for time_s in info.head_reference_s]
     stages = [median_s(stage, stage + 1, None) for stage in range(manifest.num_stages)]
     heads = [max(0.0, median_s(end - 1, end, exit) - stages[end - 1]) for exit, end in enumerate(manifest.exit_ends)]
     return stages, heads
@@ -183,14 +186,13 @@ def _variant_profile(engine: Engine, model_dir: Path, variant: str, times: dict[
     manifest = engine.manifest
     info = manifest.variants[variant]
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
-    taken = {split: take_exits(each.entropies, info.exit_thresholds) for split, each in results.items()} if info.exit_thresholds else {}
     return VariantProfile(
         stage_s={tier: tuple(times[tier][variant][0]) for tier in TIERS},
         head_s={tier: tuple(times[tier][variant][1]) for tier in TIERS},
         cut_bytes=plain_bytes(manifest, variant),
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
-        exit_taken={split: "".join(map(str, exits.tolist())) for split, exits in taken.items()},
+        exit_taken=exits_taken(results, info.exit_thresholds),
         leakage=cut_leakage(engine, model_dir, variant),
         reconstruction_ssim=info.reconstruction_ssim,
         size_bytes=info.size_bytes,

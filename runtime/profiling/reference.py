@@ -9,16 +9,17 @@ from __future__ import annotations
 import math
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, has_labels, load_sample, load_sample_results, sample_indices
+from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, has_labels, load_sample, load_sample_results, sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import TIERS, Speed
@@ -72,6 +73,7 @@ def manifest_profile(manifest: Manifest) -> Profile:
         measured_at="",
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
+        models=manifest.models,
         variants={name: _variant_profile(manifest, name) for name in names},
         result_bytes=result_bytes(manifest),
         uplink=USUAL_LINK,
@@ -114,22 +116,31 @@ def reference_profile(model_dir: Path, picture_codecs: Sequence[str] = ()) -> Pr
     if not all(has_labels(model_dir, split) for split in SPLITS):
         return profile
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
-    variants = {name: _with_results(info, model_dir, name) for name, info in profile.variants.items()}
+    variants = {name: _with_results(info, engine.manifest, model_dir, name) for name, info in profile.variants.items()}
     if profile.files is None:
         return replace(profile, variants=variants)
     tested = _test_codecs(engine, examples[SPLITS[0]], picture_codecs)
-    variants = {name: replace(info, codecs={codec: one.on(info) for codec, one in tested.items()}) for name, info in variants.items()}
+    variants = {
+        name: replace(info, codecs={codec: one.on(info, max(1, len(profile.models))) for codec, one in tested.items()})
+        for name, info in variants.items()
+    }
     sizes = {split: _input_bytes(part) for split, part in examples.items()}
     return replace(profile, variants=variants, files=replace(profile.files, num_bytes=sizes))
 
 
-def _with_results(info: VariantProfile, model_dir: Path, variant: str) -> VariantProfile:
-    correct = {split: load_sample_results(model_dir, split, variant).correct for split in SPLITS}
+def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str) -> VariantProfile:
+    results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     return replace(
         info,
-        accuracy={split: tuple(each.mean(axis=1).tolist()) for split, each in correct.items()},
-        correct={split: write_bits(each) for split, each in correct.items()},
+        accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
+        correct={split: write_bits(each.correct) for split, each in results.items()},
+        exit_taken=exits_taken(results, manifest.variants[variant].exit_thresholds) if manifest.models else {},
     )
+
+
+def exits_taken(results: Mapping[str, ExitResults], thresholds: Sequence[float]) -> dict[str, str]:
+    """`VariantProfile.exit_taken` from the results on each split."""
+    return {split: "".join(map(str, take_exits(each.entropies, thresholds))) for split, each in results.items() if thresholds}
 
 
 def _input_bytes(examples: Examples) -> tuple[int, ...]:
@@ -149,14 +160,14 @@ class _TestedCodec(NamedTuple):
     loss: float
     """Share of the right answers that it makes wrong."""
 
-    def on(self, info: VariantProfile) -> CodecProfile:
-        """The profile for a variant, if each of its exits loses the same share."""
-        rest = (0.0,) * (len(info.cut_bytes) - 1)
+    def on(self, info: VariantProfile, num_cuts: int) -> CodecProfile:
+        """The profile for a variant, if each of its exits loses the same share.  The first `num_cuts` cuts have the input."""
+        rest = (0.0,) * (len(info.cut_bytes) - num_cuts)
         return CodecProfile(
-            cut_bytes=(self.num_bytes, *info.cut_bytes[1:]),
-            encode_s=dict.fromkeys(TIERS, (self.encode_s, *rest)),
-            decode_s=dict.fromkeys(TIERS, (self.decode_s, *rest)),
-            correct={split: (self._with_loss(exits), *(exits for _ in rest)) for split, exits in info.correct.items()},
+            cut_bytes=(self.num_bytes,) * num_cuts + info.cut_bytes[num_cuts:],
+            encode_s=dict.fromkeys(TIERS, (self.encode_s,) * num_cuts + rest),
+            decode_s=dict.fromkeys(TIERS, (self.decode_s,) * num_cuts + rest),
+            correct={split: (self._with_loss(exits),) * num_cuts + (exits,) * len(rest) for split, exits in info.correct.items()},
         )
 
     def _with_loss(self, exits: tuple[str, ...]) -> tuple[str, ...]:

@@ -62,7 +62,8 @@ def with_real_times(profile: Profile, requests: RequestSender, progress: Progres
         factors = dict[str, float]()
         for index, (tier, decision) in enumerate(zip(TIERS, profile.on_each_tier(name), strict=True)):
             steps = [outcome.breakdown for outcome in requests.repeat(decision)]
-            factors[tier] = typical(one.compute_s[index] for one in steps) / info.whole_s(tier)
+            expected_s = info.compute_s(tier, 0, profile.end(decision)) + info.head_s[tier][decision.exit]
+            factors[tier] = typical(one.compute_s[index] for one in steps) / expected_s
             file_s[tier] = typical(one.codec_s[index] for one in steps)
         variants[name] = msgspec.structs.replace(
             info, stage_s=slowed_times(info.stage_s, factors), head_s=slowed_times(info.head_s, factors)
@@ -92,7 +93,7 @@ def _with_codecs(profile: Profile, requests: RequestSender, file_s: float) -> Pr
     """
     variant = profile.full_variant
     info = profile.variants[variant]
-    whole = profile.on_each_tier(variant)[0]
+    whole = profile.on_each_tier(variant)[1]
     codecs = {}
     for name, codec in info.codecs.items():
         cut = 0 if is_for_pictures(name) else profile.narrowest_cut(variant)
@@ -116,9 +117,9 @@ def _measure_link(profile: Profile, requests: RequestSender, link: int) -> LinkP
     """The uplink (0) or the wan (1), from the tensors of ever larger cuts. The delay stays that of the idle node's heartbeats."""
     variant = profile.full_variant
     delay_s = (profile.uplink, profile.wan)[link].delay_s
-    sizes: list[float] = list(profile.variants[variant].cut_bytes[: profile.num_stages])
+    sizes: list[float] = list(profile.variants[variant].cut_bytes[: 1 if profile.models else profile.num_stages])
     sizes[0] = profile.input_bytes
-    whole = profile.on_each_tier(variant)[0]
+    whole = profile.on_each_tier(variant)[1]
     transfers = list[tuple[float, float]]()
     last_bytes = 0.0
     for size, cut in sorted(zip(sizes, itertools.count())):

@@ -16,7 +16,6 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Message, NotHereReason, ReleaseRef, Speed
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -77,6 +76,8 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
     worker: int = 0
+    unsure: Payload | None = None
+    """The logits of a cascade's model that was not confident, if the request goes on."""
 
 
 class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,8 +110,6 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     fingerprint: Fingerprint | None = None
     thumbnail: np.ndarray | None = None
-    difficulty: tuple[float, ...] = ()
-    """As in Observation."""
     error: str = ""
     """Why the input cannot be inspected. Its sender caused the error."""
 
@@ -326,7 +325,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True):
-    """Inspect an input: compute its fingerprint, its thumbnail and its difficulty, as requested."""
+    """Inspect an input: compute its fingerprint and its thumbnail, as requested."""
 
     request_id: int
     payload: Payload
@@ -338,8 +337,6 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True):
     """Computes the fingerprint's sketch; None for an exact fingerprint only."""
     thumbnail_side: int = 0
     """Side length of the thumbnail in cells; 0 for no thumbnail."""
-    difficulty: DifficultyPredictor | None = None
-    """Predicts the error probability of each exit; None for no prediction."""
     slowdown: float = 1.0
     """As in Run."""
 

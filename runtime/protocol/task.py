@@ -107,6 +107,8 @@ class Task:
     """Part of the computation: decoding and encoding."""
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
+    unsure: Payload | None = None
+    """On a device: the logits of a cascade's first model, which are the answer if the next model gives none in time."""
 
     handed_at_s: float = 0.0
     """When the work was handed to the upward link."""

@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from drlctl import Client
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.errors import MissingExtra
 from tests.drlctl.processes import ENVIRONMENT, run_cli
 from tests.drlctl.system.test_up import up
-from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
+from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 SITE = """
 import sys
@@ -62,7 +64,26 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     state = tmp_path / "running.json"
     with up(Path("calm"), state, "--model", "net"):
         answer = json.loads(output("infer", f"{pictures}/red/0.png", "--state", str(state), "--deadline", "30", "--json"))
-    assert answer["answer"] == "red"
+    assert (answer["answer"], answer["answered_by"]) == ("red", "net")
+
+
+@pytest.mark.live
+def test_two_models_are_combined_and_served_as_a_cascade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
+    pictures = colours(tmp_path)
+    for name, order in (("small", HALF_BLIND), ("large", EYE[::-1])):
+        add(tmp_path, name, f"{SIGNATURE} {{ {BODY} }}", pictures, order, **PLAIN)
+    assert "the cascade" in output("models", "combine", "small", "large", "--name", "colours")
+    state = tmp_path / "running.json"
+    with up(Path("calm"), state, "--model", "colours"), Client(state=state) as client:
+        blue, red = (
+            client.infer(Path(pictures, "test", colour, "0.png"), decision="fp32 x<1 d1-e2", deadline_s=30) for colour in ("blue", "red")
+        )
+        chosen = client.infer(Path(pictures, "test", "red", "0.png"), deadline_s=30)
+    assert (blue.answer, blue.answered_by, blue.computed_on, blue.outcome.link_bytes[0]) == ("blue", "small", "device", 0)
+    assert (red.answer, red.answered_by, red.computed_on) == ("red", "large", "device+edge")
+    assert red.outcome.link_bytes[0] < 16 * 16 * 3  # the file, not its pixels
+    assert chosen.outcome.decided_by == "policy"
 
 
 @pytest.mark.parametrize(

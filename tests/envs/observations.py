@@ -54,7 +54,6 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
             edge_backlog_s=value["mean_edge_backlog_s"],
             neighbours_load=value["mean_neighbours_load"],
         ),
-        difficulty=tuple(raw.difficulty[:, index].tolist()) if raw.difficulty is not None else (),
         job=job_view(raw.job, index) if raw.job is not None else None,
     )
 

@@ -9,12 +9,10 @@ from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.energy.model import ComputePower, RadioPower
-from drlctl.runtime.inference.difficulty import to_levels
 from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
     Cores,
-    DifficultyProfile,
     FileProfile,
     LinkProfile,
     LoadingProfile,
@@ -23,7 +21,6 @@ from drlctl.runtime.profiling.profile import (
     Profile,
     VariantLoading,
     VariantProfile,
-    write_levels,
 )
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
@@ -43,8 +40,6 @@ GRAPH_BYTES, WEIGHTS_BYTES = 20_000, 150_000
 """Size of the fp32 files in `with_loading`."""
 TECHNIQUES = Techniques(codecs=("identity", "int8+zstd", "identity+lz4"), early_exit=True)
 """Techniques that `make_rich_profile` covers."""
-DIFFICULTY_TARGETS = (("fp32", 0), ("fp32", 2), ("int8", 0), ("int8", 1))
-"""(variant, exit) pairs with predictions in `with_difficulty`."""
 _SPEED = {"device": 1.0, "edge": 6.0, "cloud": 20.0}
 
 
@@ -106,17 +101,6 @@ def make_rich_profile(scenario: Scenario | None = None) -> Profile:
     return msgspec.structs.replace(profile, variants=variants)
 
 
-def with_difficulty(profile: Profile, targets: tuple[tuple[str, int], ...] = DIFFICULTY_TARGETS) -> Profile:
-    """The profile with error predictions for each example, whose log odds are the average's plus or minus 2."""
-    rng = np.random.default_rng(4)
-    predicted = {}
-    for split in ("validation", "test"):
-        error = np.array([1 - profile.variants[variant].accuracy[split][exit] for variant, exit in targets])[:, None]
-        log_odds = np.log(error / (1 - error)) + rng.uniform(-2, 2, (len(targets), NUM_EXAMPLES))
-        predicted[split] = write_levels(to_levels(1 / (1 + np.exp(-log_odds))))
-    return msgspec.structs.replace(profile, difficulty=DifficultyProfile(targets=targets, predicted=predicted, look_s=0.0015))
-
-
 def with_files(profile: Profile) -> Profile:
     """The profile with picture files of 2 to 40 kB as inputs, and the codec webp30, which takes 3 ms on the device."""
     rng = np.random.default_rng(5)
@@ -134,6 +118,19 @@ def with_files(profile: Profile) -> Profile:
         others = {codec: _without_first_cut(measured) for codec, measured in info.codecs.items()}
         variants[name] = msgspec.structs.replace(info, codecs=others | {"webp30": webp})
     return msgspec.structs.replace(profile, files=files, variants=variants, takes_pictures=True)
+
+
+def make_task_profile(scenario: Scenario | None = None) -> Profile:
+    """A task for picture files: on the device `small` takes 20 ms and `large` 120 ms.  `small` is sure of half of its right answers."""
+    profile = make_profile(scenario)
+    info = _variant((1e-4, 0.12), 0.0, (4096, 40), (0.7, 0.9), seed=1, leakage=(1.0, 1.0, 0.1))
+    taken = {split: "".join("01"[bit == "0" or at % 2] for at, bit in enumerate(bits[0])) for split, bits in info.correct.items()}
+    info = msgspec.structs.replace(info, head_s={tier: (0.02 / speed, 0.0) for tier, speed in _SPEED.items()}, exit_taken=taken)
+    task = with_files(msgspec.structs.replace(profile, models=("small", "large"), exit_ends=(1, 2), variants={"fp32": info}))
+    webp = task.variants["fp32"].codecs["webp30"]
+    times = {name: {tier: (each[0], each[0], 0.0) for tier, each in getattr(webp, name).items()} for name in ("encode_s", "decode_s")}
+    webp = msgspec.structs.replace(webp, cut_bytes=(webp.cut_bytes[0],) * 3, **times)
+    return msgspec.structs.replace(task, variants={"fp32": msgspec.structs.replace(info, codecs={"webp30": webp})})
 
 
 def _without_first_cut(codec: CodecProfile) -> CodecProfile:
@@ -176,11 +173,6 @@ def with_loading(profile: Profile) -> Profile:
     variants = {"fp32": files(1.0, 1.0), "int8": files(0.25, 0.5)}
     loading = LoadingProfile(variants=variants, keep_s=0.002, keep_s_per_byte=0.0, read_s_per_byte=0.0)
     return msgspec.structs.replace(profile, loading=loading)
-
-
-def looking(scenario: Scenario) -> Scenario:
-    """The scenario with error predictions for each input."""
-    return msgspec.structs.replace(scenario, techniques=msgspec.structs.replace(scenario.techniques, difficulty=True))
 
 
 def _codec(info: VariantProfile, factor: float, device_s: float, rng: np.random.Generator | None) -> CodecProfile:
@@ -239,7 +231,6 @@ def make_observation(**changes: object) -> Observation:
         "file_bytes": 0,
         "tensor_bytes": 0,
         "max_similarity": 1.0,
-        "difficulty": (),
         "job": None,
     }
     for name, value in changes.items():

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario, shipped_scenarios
+from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.envs.simulation.calibration import calibration_scenario
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
@@ -116,16 +116,10 @@ def test_infinities_and_nan_are_refused(tmp_path: Path, number: str) -> None:
         load_scenario(tmp_path / "mine.toml")
 
 
-def test_a_technique_turns_error_predictions_on() -> None:
-    """The technique `difficulty` turns the device's error predictions on and off, without another profile."""
-    on = decode_config({"name": "any", "techniques": {"difficulty": True}}, Scenario, "test")
-    off = msgspec.structs.replace(on, techniques=NO_TECHNIQUES)
-    assert (on.topology.device.difficulty, off.topology.device.difficulty) == (True, False)
-    assert (off, on.topology_digest()) == (Scenario(name="any"), off.topology_digest())
-    assert not calibration_scenario(off).topology.device.difficulty
-    assert on.topology.without_reuse() == Topology()
-    with pytest.raises(InvalidConfig, match="only the device predicts it"):
-        Topology(edge=TierConfig(difficulty=True))
+def test_scenarios_of_earlier_versions_may_say_that_they_predict_no_difficulty() -> None:
+    assert decode_config({"name": "any", "techniques": {"difficulty": False}}, Scenario, "test") == Scenario(name="any")
+    with pytest.raises(InvalidConfig, match="unknown field `difficulty`"):
+        decode_config({"name": "any", "techniques": {"difficulty": True}}, Scenario, "test")
 
 
 def test_the_default_digest_stays_the_same() -> None:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.inference.image_features import thumbnail
+from drlctl.runtime.inference.thumbnails import thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -37,8 +35,6 @@ from tests.runtime.protocol_helpers import (
 CACHE = CacheConfig()
 LOOK_S = 0.001
 """Time to inspect an input."""
-TOLD = (0.25, 0.5)
-"""Predicted errors of every image."""
 POWER = ComputePower(busy_watts=5.0, idle_watts=3.0)
 
 
@@ -56,7 +52,6 @@ def caching_device(
     filter: FilterConfig | None = None,
     manifest: Manifest | None = None,
     controller: bool = False,
-    difficulty: DifficultyPredictor | None = None,
 ) -> DeviceMachine:
     device = device_of(
         make_identity("device"),
@@ -69,7 +64,6 @@ def caching_device(
         controller=CONTROLLER.decode() if controller else "",
         cache=cache,
         streams=Streams(filter) if filter is not None else None,
-        difficulty={"tiny": difficulty} if difficulty is not None else {},
     )
     hear_from_above(device, 0.6)
     return device
@@ -109,9 +103,8 @@ def looked(inspect: Inspect, at_s: float) -> Inspected:
         started_at_s=at_s - LOOK_S,
         finished_at_s=at_s,
         at_s=at_s,
-        fingerprint=inspect_input(msgspec.structs.replace(inspect, difficulty=None)).fingerprint,
+        fingerprint=inspect_input(inspect).fingerprint,
         thumbnail=small,
-        difficulty=TOLD if inspect.difficulty is not None else (),
     )
 
 

@@ -9,7 +9,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from drlctl.envs import objective
-from drlctl.envs.cost.comparison import RequestComparer, plain_state
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.messages import Decided, Decision, DecisionOrigin, Ended, Observation, Outcome, TrialTurn
 from drlctl.serving.controller.trial import Trial, TrialState
@@ -130,7 +131,7 @@ class Candidate:
         if given not in rule.cost_model:  # the device has another policy
             return
         own = self.deployed.policy.answer(observation, self.deployed.watches[device_id], may_correct=False)
-        costs = rule.predictor.run(plain_state(observation)).cost[:, 0].tolist()
+        costs = rule.predictor.run(RawState.from_observation(observation)).cost[:, 0].tolist()
         own_cost = None
         if isinstance(own.message, Decided) and own.reason != "non_finite":
             own_cost = costs[rule.cost_model.find(own.message.decision)]

@@ -14,7 +14,6 @@ REASONS: dict[Reason, str] = {
     "drift": "The queue price decided with measured speeds, because the device's drift is beyond `--max-drift`.",
     "non_finite": "The queue price decided, because the policy failed, or its network gave a value that is not finite.",
     "unknown_model": "The policy is for another model or version. The queue price decided if `--cost-model` has that model.",
-    "other_difficulty": "The device predicts errors for other exits than in the bundle's training.",
     "no_decision": "Neither the policy nor the queue price found a decision.",
     "bad_decision": "The device could not carry out the decision, or it exceeded the privacy limit.",
     "peer_lost": "The request was lost with a node above, and decided again.",
@@ -29,7 +28,7 @@ DECISIONS = (("policy", "policy"), ("controller", "policy"), *(("fallback", reas
 ANSWERS = (
     ("controller", "policy"),
     *(("fallback", reason) for reason in ("drift", "non_finite", "unknown_model")),
-    *(("nobody", reason) for reason in ("unknown_model", "other_difficulty", "no_decision")),
+    *(("nobody", reason) for reason in ("unknown_model", "no_decision")),
 )
 """Those of the controller's answers.  `nobody`: it refused."""
 

@@ -44,9 +44,7 @@ def obstacle_to_releases(scenario: Scenario) -> str:
     """The setting with which nodes cannot take their models from releases; empty for none."""
     if any(scenario.topology.tier(tier).model_memory_bytes is not None for tier in TIERS):
         return "model_memory_bytes"
-    if scenario.topology.distribute:
-        return "topology.distribute"
-    return "techniques.difficulty" if scenario.techniques.difficulty else ""
+    return "topology.distribute" if scenario.topology.distribute else ""
 
 
 @contextlib.contextmanager

@@ -65,6 +65,8 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     directory: str
     exit_ends: tuple[int, ...]
+    models: tuple[str, ...]
+    """Of a task: the model of each exit."""
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
     variants: dict[str, VariantReport]
@@ -129,6 +131,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         version=manifest.version,
         directory=str(directory),
         exit_ends=manifest.exit_ends,
+        models=manifest.models,
         answer=manifest.answer,
         variants=variants,
         inputs=manifest.own_inputs,

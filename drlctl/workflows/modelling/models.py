@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import logging
-from pathlib import Path
 
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import InvalidPredictor, UnknownModel
-from drlctl.runtime.inference.difficulty import DifficultyCard
+from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.models.build import find_model
-from drlctl.runtime.models.difficulty import read_difficulty
 from drlctl.runtime.models.registry import find_spec, known_spec, names
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
@@ -29,8 +26,6 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """This and the next two are None if it is not built yet."""
     directory: str | None = None
     manifest: Manifest | None = None
-    difficulty: DifficultyCard | None = None
-    """How well errors are predicted from the input; None until `drlctl profile` has fitted that."""
 
 
 def list_models() -> list[Entry]:
@@ -58,13 +53,4 @@ def show_model(name: str) -> Entry:
         version=manifest.version,
         directory=str(directory),
         manifest=manifest,
-        difficulty=_difficulty(directory),
     )
-
-
-def _difficulty(directory: Path) -> DifficultyCard | None:
-    """The card of the error predictor; None for a predictor of other weights or another version, which is fitted again when needed."""
-    try:
-        return read_difficulty(directory).card
-    except InvalidPredictor:
-        return None

@@ -46,7 +46,7 @@ SETTINGS = (
     "workload.max_similarity",
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""
-NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("difficulty", "handover", "model_memory_bytes"))
+NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("handover", "model_memory_bytes"))
 """Keys among them with which the nodes of a site would not start."""
 
 

@@ -66,7 +66,9 @@ def run_techniques(
     `Effect.lost`.  Raises InvalidInput for an unknown name and for a technique without a block both off and on, and what `profile_nodes`
     and `create_run` raise.
     """
-    _check_names(names, technique_names(show_model(scenario.model).variants, _codecs(scenario)), "technique")
+    entry = show_model(scenario.model)
+    is_task = entry.manifest is not None and bool(entry.manifest.models)
+    _check_names(names, technique_names(entry.variants, _codecs(scenario), is_task=is_task), "technique")
     shown = with_all_techniques(in_blocks(scenario), names)
     evaluated = for_evaluation(with_evaluation(shown, seeds, num_requests))
     with started_nodes(evaluated) as nodes:

@@ -39,7 +39,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     device.arrivals_per_s = device.arrivals_per_s * decay + 1 / ARRIVAL_SMOOTHING_S
     device.arrived_at_s = env.now_s
     request = _new_request(world, node)
-    request.arrival_s = env.now_s - constants.look_s
+    request.arrival_s = env.now_s
     request.expires_at_s[DEVICE] = request.arrival_s + constants.deadline_s
     request.more_bytes = more_bytes
     request.duration_s = constants.base_s
@@ -47,7 +47,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     if request.is_open:
         _add_open(world, device, request)
         device.retries = min(constants.max_in_flight, device.retries + RETRIES_PER_REQUEST)
-        request.joules = device.heartbeat_joules + constants.computing_watts * constants.look_s
+        request.joules = device.heartbeat_joules
         device.heartbeat_joules = 0.0
     return request
 
@@ -117,9 +117,9 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
         routes.note_request(usual, hops.bytes_of(request, DEVICE), request.edge_s, hops.bytes_of(request, EDGE), demand.work_s[CLOUD])
     if demand.top > DEVICE:
         heartbeat.confirm_within(uplink.heartbeat, uplink.estimate, spare_s(world, request) / SAFETY, world.env.now_s)
-    is_late = demand.top > DEVICE and _is_late_above(world, request)
+    is_late = demand.top > DEVICE and not demand.is_unsure and _is_late_above(world, request)
     request.is_decided = True
-    due_at_s = request.expires_at_s[DEVICE] - hops.remainder_s(world, DEVICE, request)
+    due_at_s = request.expires_at_s[DEVICE] - (0.0 if demand.is_unsure else hops.remainder_s(world, DEVICE, request))
     if is_late or (demand.has_job[DEVICE] and not workers.offer_job(world, node, request.place, demand.work_s[DEVICE], due_at_s)):
         end(world, request, False)
     elif not demand.has_job[DEVICE]:
@@ -179,6 +179,8 @@ def on_computed(world: World, request: SimulatedRequest) -> None:
         _compute_backup(world, request)
     elif hops.send_work(world, DEVICE, request):
         _on_sent(world, request)
+    elif request.demand.is_unsure:
+        _compute_backup(world, request)
     else:
         end(world, request, False)
 
@@ -194,7 +196,9 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
     sending_s = num_bytes / uplink.estimate.rate_bytes_per_s
     request.was_sent = True
     request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s + transmit(env, device, sending_s)
-    if constants.hedge:
+    if request.demand.is_unsure:
+        request.hedge_at_s = max(env.now_s, request.expires_at_s[DEVICE] - hedging.ANSWERING_S)
+    elif constants.hedge:
         wait_s = link_estimate.until_sent_s(uplink.estimate, hops.transfers_of(world, request.hops[UPLINK]), env.now_s)
         wait_s += uplink.queue.backlog_s * request.demand.has_stages[EDGE]
         wait_s += uplink.above.cloud.backlog_s * (request.demand.has_stages[CLOUD] and uplink.above.reaches_cloud)
@@ -202,7 +206,7 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
         request.hedge_at_s = hedging.hedge_at_s(
             expected_at_s, world.backups_s[-1] * _time_factor(world, request), request.expires_at_s[DEVICE]
         )
-        device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
+    device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
 
 def on_hedge_due(world: World, node: int) -> None:
@@ -219,12 +223,16 @@ def on_hedge_due(world: World, node: int) -> None:
         if request.hedge_at_s <= now_s:
             request.hedge_at_s = math.inf
             backup_s = world.backups_s[-1] * _time_factor(world, request)
-            if hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - now_s):
+            if request.demand.is_unsure or hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - now_s):
                 _compute_backup(world, request)
         device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
 
 def _compute_backup(world: World, request: SimulatedRequest) -> None:
+    if request.demand.is_unsure:
+        request.backup_path = request.exit_path
+        end(world, request, True)
+        return
     env = world.env
     constants = env.constants
     factor = _time_factor(world, request)
@@ -262,6 +270,8 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
         end(world, request, True)
     elif request.backup_path >= 0:
         return
+    elif request.demand.is_unsure:
+        _compute_backup(world, request)
     elif kind == LOSS and device.retries >= 1:
         device.retries -= 1
         _compute_backup(world, request)

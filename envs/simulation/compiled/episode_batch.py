@@ -124,7 +124,6 @@ class EpisodeBatch:
         raw.contention = contention if len(setup.connections) > 2 else None  # a device with one route is alone
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
-        raw.difficulty = setup.difficulty[:, examples] if setup.difficulty is not None else None
         raw.file_bytes = setup.file_bytes[examples] if setup.file_bytes is not None else None
         raw.job = self.job.observe(self.at_s, *of_job) if self.job is not None else None
         return raw

@@ -123,6 +123,7 @@ def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> Non
     request.exit_path = exit_path
     demand = request.demand
     demand.top = mean.top
+    demand.is_unsure = mean.is_unsure
     for tier in range(len(mean.work_s)):
         demand.has_job[tier] = mean.has_job[tier]
         demand.has_stages[tier] = mean.has_stages[tier]
@@ -181,7 +182,7 @@ def _copy(source: Any, target: Any, num: int) -> None:
 
 def _run(world: World, arrival_s: float) -> int:
     env = world.env
-    until_s = env.zero_s + arrival_s + env.constants.look_s
+    until_s = env.zero_s + arrival_s
     while until_s < math.inf or env.num_open:
         reasons = _reasons_to_stop(world)
         if reasons:

@@ -32,7 +32,12 @@ class EndedQuantities:
     @property
     def error(self) -> np.ndarray:
         """1 if the answer is wrong or missing, or the probability of that."""
-        return np.where(self._answered, self._setup.answers.wrong(self._exit_paths, self._examples), 1.0)
+        answers = self._setup.answers
+        wrong = answers.wrong(self._exit_paths, self._examples)
+        if self._setup.profile.models:
+            is_late = self._has_backup & self._ended["demand"]["is_unsure"]
+            wrong = np.where(is_late, answers.wrong_if_late(self._exit_paths, self._examples), wrong)
+        return np.where(self._answered, wrong, 1.0)
 
     @property
     def energy_joules(self) -> np.ndarray:

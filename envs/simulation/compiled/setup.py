@@ -10,7 +10,6 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.envs.cost.exit_paths import right_answers
-from drlctl.envs.cost.input_difficulty import ExitPathErrors
 from drlctl.envs.cost.latency import uses_of
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import training_job
@@ -53,8 +52,6 @@ class Setup:
         """[V] energy from the profile's table; empty if it is modelled."""
         self.memory_bytes = np.array(paths.memory_bytes)
         self.answers = Answers(paths, profile, split, expected_error)
-        self.difficulty = profile.predicted_errors(split) if cost_model.difficulty else None
-        """float64 [predicted exits, examples], or None without difficulty prediction."""
         sizes = np.array(profile.files.num_bytes[split], dtype=np.float64) if profile.files is not None else None
         self.file_bytes = sizes
         """float64 [examples]: size of each picture file, or None if inputs are tensors."""
@@ -67,12 +64,10 @@ def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: i
     topology = scenario.topology
     radio = topology.radio_power
     files = profile.files
-    difficulty = profile.difficulty if scenario.techniques.difficulty else None
     fixed_s, per_byte_s = files.decode_s["device"] if files is not None else (0.0, 0.0)
     return Constants(
         deadline_s=scenario.workload.deadline_s,
         base_s=profile.overheads.base_s,
-        look_s=difficulty.look_s if difficulty is not None and difficulty.targets else 0.0,
         max_in_flight=topology.max_in_flight,
         most_routes=1 if topology.routing_in_force == "home" else topology.num_edges,
         idle_after_s=topology.idle_after_s,
@@ -95,6 +90,7 @@ def _demands(cost_model: CostModel) -> tuple[np.ndarray, np.ndarray]:
     uses = {name: flags[:, 0] > 0 for name, flags in uses_of(cost_model).items()}
     mean, per_byte = np.zeros((2, cost_model.num_exit_paths), dtype_of(Demand))
     mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]
+    mean["is_unsure"] = cost_model.is_unsure
     mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])
     mean["has_stages"] = np.transpose([cost_model.exit_path_cuts[0] > 0, uses["edge"], uses["wan"]])
     for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
@@ -117,8 +113,8 @@ class Answers:
         self._several = cost_model.num_exit_paths > cost_model.num_decisions
         self._step = _steps(cost_model, profile, split, self.num_examples) if self._several else None
         self._expected = np.array(cost_model.expected_error) if expected else None
-        self._predicted = profile.predicted_errors(split) if expected and cost_model.difficulty else None
-        self._exit_path_errors = ExitPathErrors(cost_model)
+        self._late_error = np.array(cost_model.late_error) if expected else None
+        self._first_of_path = self._first[owners]
         decisions = cost_model.decisions
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
@@ -141,10 +137,12 @@ class Answers:
 
     def wrong(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
-        if self._predicted is not None:
-            return self._exit_path_errors.of(exit_paths, self._predicted[:, examples])
         wrong: np.ndarray = self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
         return wrong
+
+    def wrong_if_late(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
+        """The same for the unsure answers of cascades."""
+        return self.wrong(self._first_of_path[exit_paths], examples) if self._late_error is None else self._late_error[exit_paths]
 
 
 def _num_examples(profile: Profile, split: str) -> int:

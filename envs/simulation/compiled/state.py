@@ -39,8 +39,6 @@ class Constants:
     deadline_s: float
     base_s: float
     """From an observation to its decision."""
-    look_s: float
-    """From the arrival of a request to its observation."""
     max_in_flight: int
     most_routes: int
     """Of one device."""
@@ -68,6 +66,8 @@ class Demand:
 
     top: int
     """The tier that answers."""
+    is_unsure: bool
+    """Whether it leaves the device with the answer of a cascade's first model."""
     has_job: Annotated[list[bool], 3]
     """Whether a worker of the tier computes or encodes."""
     has_stages: Annotated[list[bool], 3]
@@ -99,7 +99,7 @@ class SimulatedRequest:
     demand: Demand
     exit_path: int
     backup_path: int
-    """The exit path with which the device computes it after all; -1 if it does not."""
+    """The exit path with which the device computes it after all, or its own if it has an unsure answer; else -1."""
     is_open: bool
     is_decided: bool
     """Whether the device has begun to carry out the decision."""

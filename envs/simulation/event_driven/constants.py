@@ -17,7 +17,6 @@ from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredictor, ExitDifficulty
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.config import NodeConfig, node_configs
@@ -46,9 +45,7 @@ class SimulationConstants:
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
         self.cores = {tier: profile.cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
-        self._difficulty = self._predict_difficulty()
-        self.inspectors = {tier: SimulatedInspector(profile, tier, self.difficulty_of) for tier in TIERS}
-        self.difficulty = {profile.model: difficulty_predictor(profile)} if self._difficulty else {}
+        self.inspectors = {tier: SimulatedInspector(profile, tier) for tier in TIERS}
         self._set_nodes(episode_scenario(scenario, profile, 0))
         self.job = training_job(scenario, profile)
         self.background = background_decision(scenario.background, profile.model, profile.exit_ends)
@@ -75,17 +72,6 @@ class SimulationConstants:
         other.scenario = episode_scenario(self.scenario, self.profile, seed, varied_share)
         other._set_nodes(other.scenario)
         return other
-
-    def difficulty_of(self, example: int) -> tuple[float, ...]:
-        """The predicted difficulty of an example; empty without difficulty prediction."""
-        return self._difficulty[example] if self._difficulty else ()
-
-    def _predict_difficulty(self) -> list[tuple[float, ...]]:
-        """The predicted difficulty of all examples; empty without difficulty prediction."""
-        profile = self.profile
-        if not self.scenario.techniques.difficulty or profile.difficulty is None or not profile.difficulty.targets:
-            return []
-        return [tuple(column) for column in profile.predicted_errors(self.split).T.tolist()]
 
     def _fixed_fractions(self, tier: Tier) -> dict[str, float]:
         """Variant -> fixed fraction of a batch's time; empty if the tier forms no batches.
@@ -122,10 +108,3 @@ def pictures_of(scenario: Scenario, num_examples: int, split: str, examples: Exa
     if len(found.images) != num_examples:
         raise InvalidProfile(f"the profile has {num_examples} pictures of split {split!r}, the model {len(found.images)}; measure it again")
     return found
-
-
-def difficulty_predictor(profile: Profile) -> DifficultyPredictor:
-    """A difficulty predictor without weights.  With it, devices request predictions, which the simulation takes from the profile."""
-    assert profile.difficulty is not None
-    exits = tuple(ExitDifficulty(variant=variant, exit=exit, predicted=True) for variant, exit in profile.difficulty.targets)
-    return DifficultyPredictor(card=DifficultyCard(model=profile.model, version="", exits=exits), models=())

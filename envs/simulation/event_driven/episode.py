@@ -191,7 +191,6 @@ class EventEpisode:
         request = DeviceRequest(
             task=Task(request_id=request_id, hosted=hosted, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
             submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
-            difficulty=self._constants.difficulty_of(client.inputs[request_id - client.first_id].example),
         )
         return device.observer.observe(request, device.job.view(now_s), now_s)
 

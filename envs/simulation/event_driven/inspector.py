@@ -1,9 +1,8 @@
-"""Simulated input inspectors, which compute fingerprints and thumbnails and predict the difficulty of inputs."""
+"""Simulated input inspectors, which compute fingerprints and thumbnails."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 
 import numpy as np
 
@@ -11,7 +10,7 @@ from drlctl.envs.inputs import InputsConfig, perturbed_picture
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.cache.fingerprint import DIGEST_BYTES, Fingerprint
-from drlctl.runtime.inference.image_features import thumbnail
+from drlctl.runtime.inference.thumbnails import thumbnail
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.events import Inspect, Inspected
@@ -37,11 +36,9 @@ class Pictures:
 class SimulatedInspector:
     """The input inspector of one tier.  Inspections do not wait for each other."""
 
-    def __init__(self, profile: Profile, tier: Tier, difficulty_of: Callable[[int], tuple[float, ...]]) -> None:
-        """`difficulty_of`: returns the predicted difficulty of an example."""
+    def __init__(self, profile: Profile, tier: Tier) -> None:
         self._profile = profile
         self._tier = tier
-        self._difficulty_of = difficulty_of
 
     def inspect(self, job: Inspect, pictures: Pictures, started_at_s: float) -> Inspected:
         """The result of an inspection that starts at `started_at_s`."""
@@ -62,7 +59,6 @@ class SimulatedInspector:
             at_s=end_s,
             fingerprint=fingerprint,
             thumbnail=thumbnail(picture, job.thumbnail_side) if job.thumbnail_side and picture is not None else None,
-            difficulty=self._difficulty_of(payload.simulated_input.example) if job.difficulty is not None else (),
         )
 
     def _seconds(self, job: Inspect, payload: SimulatedPayload) -> float:
@@ -73,8 +69,7 @@ class SimulatedInspector:
         profile = self._profile
         if self._tier != "device":
             return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * (sum(len(frame) for frame in payload.frames) + HEADER_BYTES)
-        difficulty_s = profile.difficulty.look_s if job.difficulty is not None and profile.difficulty is not None else 0.0
-        return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0) + difficulty_s
+        return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0)
 
 
 def _digest(payload: SimulatedPayload) -> bytes:

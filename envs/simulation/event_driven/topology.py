@@ -45,7 +45,6 @@ def _equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
         models=HostedModels(manifests, {profile.model: profile.model_version}),
         model_memory=ModelMemory(manifests, topology.tier(tier).model_memory_bytes) if topology.loads_late(tier) else None,
         fixed_fractions=constants.fixed_fractions[tier],
-        difficulty=constants.difficulty,
         host_cores=constants.cores[tier].number,
         is_profiled=True,
         bytes_of=constants.payloads.bytes_of,

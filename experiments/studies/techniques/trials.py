@@ -73,12 +73,12 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.name}: off", f"{self.name}: on"
 
 
-def technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tuple[str, ...]:
+def technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: bool = False) -> tuple[str, ...]:
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
-        *("partition", "early exit", "confidence exits"),
+        *(("small model", "cascade") if is_task else ("partition", "early exit", "confidence exits")),
         *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
-        *(f"codec {name}" for name in codecs if name != "identity"),
+        *(f"codec {name}" for name in codecs if name != "identity" and not is_task),
         *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "hand-over"),
     )
 
@@ -95,36 +95,44 @@ def all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique
 def decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques that are part of a decision."""
     decisions = cost_model.decisions
-    home = _full_model(cost_model, cost_model.exit_ends[-1])
+    home = _on_device(cost_model)
     away = _full_model(cost_model, 0)
-    split = _best_split(cost_model)
 
     def technique(name: str, what: str, off: Decision, on: Decision) -> Technique:
         return Technique(
             name=name, what=what, off=TechniqueTrial(scenario=scenario, decision=off), on=TechniqueTrial(scenario=scenario, decision=on)
         )
 
+    names = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
+    variants = [
+        technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
+    ]
+    if cost_model.models:
+        small, *_, large = cost_model.models
+        cascade = replace(away, cuts=(1, away.cuts[1]), early_exit=True)
+        return (
+            technique("small model", f"{small} on the device, against {large} on the edge", away, home),
+            technique("cascade", f"{small} on the device first, and the edge if it is unsure, against {large} on the edge", away, cascade),
+            *variants,
+        )
+    split = _best_split(cost_model)
     shown = [technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
     if home.exit:
         first = _find(cost_model, (cost_model.exit_ends[0],) * 2, 0)
         shown.append(technique("early exit", "all requests leave at the first exit", home, first))
     if any(decision.early_exit for decision in decisions):
         shown.append(technique("confidence exits", "a request leaves at the first confident exit", home, replace(home, early_exit=True)))
-    variants = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
     codecs = dict.fromkeys(decision.codec for decision in decisions if decision.codec != "identity")
     return (
         *shown,
-        *(
-            technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name))
-            for name in variants
-        ),
+        *variants,
         *(technique(f"codec {name}", f"tensors are sent as {name}", split, replace(split, codec=name)) for name in codecs),
     )
 
 
 def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques of a tier's configuration; off and on have the same decision."""
-    home = _full_model(cost_model, cost_model.exit_ends[-1])
+    home = _on_device(cost_model)
     away = _full_model(cost_model, 0)
     bare = replace(scenario, topology=scenario.topology.without_reuse())
 
@@ -185,6 +193,11 @@ def _of_tier(name: str, what: str, off: TechniqueTrial, tier: Tier, **on: object
     topology = off.scenario.topology
     switched = replace(topology, **{tier: replace(topology.tier(tier), **on)})
     return Technique(name=name, what=what, off=off, on=replace(off, scenario=replace(off.scenario, topology=switched)))
+
+
+def _on_device(cost_model: CostModel) -> Decision:
+    """The device runs the full model, or the first model of a task."""
+    return _find(cost_model, (1, 1), 0) if cost_model.models else _full_model(cost_model, cost_model.exit_ends[-1])
 
 
 def _full_model(cost_model: CostModel, cut: int) -> Decision:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 from PIL import Image, ImageFilter
 
-from drlctl.runtime.inference.image_features import block_means
+from drlctl.runtime.inference.thumbnails import block_means
 
 LEVELS = 25
 """Grey levels, above the noise of an 8-bit camera with compression."""

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.image_features import block_means
+from drlctl.runtime.inference.thumbnails import block_means
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.payload import Payload
 

@@ -71,7 +71,7 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Varia
     return VariantQuality(ExitResults(correct=right, entropies=entropies), tuple(scores.mean(axis=1).tolist()))
 
 
-def measure(directory: Path, examples: dict[str, Examples]) -> None:
+def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: float = MAX_EARLY_EXIT_LOSS) -> None:
     """Add measured times, accuracies and exit thresholds to the directory's manifest, and save the examples."""
     engine = Engine(directory)
     found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
@@ -88,7 +88,9 @@ def measure(directory: Path, examples: dict[str, Examples]) -> None:
             accuracy={split: tuple(each[name].results.correct.mean(axis=1).tolist()) for split, each in found.items()},
             mean_score={split: each[name].mean_scores for split, each in found.items()},
         )
-        variants[name] = _calibrated(measured, engine.manifest.exit_ends, found[SPLITS[0]][name].results) if has_entropies else measured
+        if has_entropies:
+            measured = _calibrated(measured, engine.manifest, found[SPLITS[0]][name].results, max_accuracy_loss)
+        variants[name] = measured
     pictures = _timed_decoding(engine.manifest, examples[SPLITS[0]])
     write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
 
@@ -157,12 +159,18 @@ def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | No
     return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
 
 
-def _calibrated(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:
-    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither."""
+def _calibrated(info: VariantInfo, manifest: Manifest, results: ExitResults, max_accuracy_loss: float) -> VariantInfo:
+    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither.
+
+    In a task, an answer that only a smaller model gets right does not make up for a lost one.  Independent models have many such answers,
+    and on a few hundred examples their chance would set the threshold.
+    """
+    exit_ends = manifest.exit_ends
     if len(exit_ends) < 2:
         return info
     costs = info.exit_costs_s(exit_ends)
-    thresholds = calibrate_thresholds(results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS)
+    correct = results.correct & results.correct[-1] if manifest.models else results.correct
+    thresholds = calibrate_thresholds(results.entropies, correct, costs, max_accuracy_loss)
     taken = take_exits(results.entropies, thresholds)
     shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
     return msgspec.structs.replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))

@@ -40,7 +40,7 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
     for start, stop, exit in thin.segments():
         key = segment_key(start, stop, exit)
         segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), thin.ranks, arrays)
-        segments[key] = _write(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
+        segments[key] = write_graph(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
     info = VariantInfo(
         cuts=(inputs, *(graph.specs(cut) for cut in range(1, graph.num_stages + 1))),
         varying=thin.is_varying,
@@ -58,8 +58,8 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
 def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> WrittenVariant:
     """Write a model as it is, as one stage whose head passes its outputs on.  `inputs`, `outputs`: those of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
-    whole = _write(model, directory, f"{name}/whole.onnx", any_batch=False)
-    head = _write(_passing(outputs), directory, f"{name}/head.onnx", any_batch=False)
+    whole = write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
+    head = write_graph(passing(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(
         cuts=(inputs, outputs),
         varying=True,
@@ -73,12 +73,13 @@ def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory
     return WrittenVariant(info, (1,), "")
 
 
-def _write(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
+def write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
+    """Write the file of a segment."""
     stored = store(directory, path, segment.SerializeToString(deterministic=True))
     return SegmentFile(**msgspec.structs.asdict(stored), weights=detached_names(segment), any_batch=any_batch)
 
 
-def _passing(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
+def passing(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
     """A model that returns its inputs, which have these types and any shapes."""
     types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
     inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))

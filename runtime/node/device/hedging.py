@@ -6,6 +6,8 @@
 So a request is answered in time although an outage begins while it is on the link.
 Source: Dean and Barroso, The tail at scale, Communications of the ACM 56(2), 2013.
 
+A cascade has its backup already: the unsure answer of its first model. It waits for the next model until just before the deadline.
+
 The compiled simulator compiles the functions that take only numbers.
 """
 
@@ -27,11 +29,13 @@ LEAST_ACCURACY_SHARE = 0.8
 """A backup is at least this accurate, relative to the best variant."""
 RESERVE = 1.25
 """Factor on the expected time of the backup, for decoding and for a device that is slower than expected."""
+ANSWERING_S = 0.01
+"""Time before the deadline at which a cascade stops waiting. Timers are late, and the answer must still reach the client."""
 
 
 def device_only(manifest: Manifest) -> Decision:
-    """The decision for the full model of the first variant on the device."""
-    return _on_device(manifest, "fp32" if "fp32" in manifest.variants else min(manifest.variants), len(manifest.exit_ends) - 1)
+    """The decision for the full variant on the device, with the last exit that it has."""
+    return _on_device(manifest, manifest.full_variant, manifest.largest_segment("device")[2])
 
 
 def backup_decisions(manifest: Manifest) -> tuple[Decision, ...]:
@@ -40,6 +44,7 @@ def backup_decisions(manifest: Manifest) -> tuple[Decision, ...]:
         _on_device(manifest, name, exit): accuracy
         for name, info in sorted(manifest.variants.items())
         for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
+        if exit <= device_only(manifest).exit
     }
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     backups: list[Decision] = []
@@ -74,9 +79,10 @@ def may_begin(wait_s: float, backup_s: float, left_s: float) -> bool:
 
 
 class Hedging:
-    """Watches the answers of the device's unfinished `requests`."""
+    """Watches the answers of the device's unfinished `requests`; without `hedges`, only those of cascades."""
 
-    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest]) -> None:
+    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], *, hedges: bool) -> None:
+        self._hedges = hedges
         self._node = node
         self._requests = requests
         self._backups: dict[str, tuple[Decision, ...]] = {}
@@ -85,6 +91,8 @@ class Hedging:
 
     def backup(self, task: Task, at_s: float) -> Decision:
         """The decision with which the device computes a request that should have been answered from above."""
+        if task.unsure is not None and task.decision is not None:
+            return _on_device(task.hosted.manifest, task.decision.variant, 0)
         wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
         return self._backups_of(task.hosted)[choose_backup(self._times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
 
@@ -98,16 +106,22 @@ class Hedging:
         return [scheduler.pace.last * scheduler.expected_s(hosted, decision) for decision in self._backups_of(hosted)]
 
     def sent(self, request: DeviceRequest, at_s: float) -> None:
-        """The request's work is on the uplink. A request whose client has decided it is left alone."""
+        """The request's work is on the uplink. A request whose client has decided it is not computed again."""
         task = request.task
         up = self._node.peers.up_for(task)
-        if request.submit.decision is not None or up is None or task.decision is None:
+        if task.unsure is not None:
+            self._watch(request, task.expires_at_s - ANSWERING_S)
+            return
+        if not self._hedges or request.submit.decision is not None or up is None or task.decision is None:
             return
         backlogs_s = zip(up.backlogs_s, request.computes_on[1:], strict=False)
         wait_s = up.wait_s(at_s) + sum(backlog_s for backlog_s, computes in backlogs_s if computes)
         expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
-        request.hedge_at_s = hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s)
-        self.next_tick_at_s = min(self.next_tick_at_s, request.hedge_at_s)
+        self._watch(request, hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s))
+
+    def _watch(self, request: DeviceRequest, until_s: float) -> None:
+        request.hedge_at_s = until_s
+        self.next_tick_at_s = min(self.next_tick_at_s, until_s)
 
     def take_overdue(self, at_s: float) -> DeviceRequest | None:
         """The next request that the device should compute now. A copy of it, `request.overdue`, goes on waiting for the answer."""
@@ -118,6 +132,8 @@ class Hedging:
                 break
             request.hedge_at_s = math.inf
             task = request.task
+            if task.unsure is not None:
+                return request
             wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
             if task.state == "above" and may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s):
                 self._keep_waiting(request)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import msgspec
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import Status, Submit, client_of
 from drlctl.runtime.node.device.policies import Assigned
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
@@ -19,16 +16,13 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payloa
 
 
 class Intake:
-    """Turns a Submit into a request. `streams`: None without a frame filter. `difficulty`: model -> its predictor, if it has one."""
+    """Turns a Submit into a request. `streams`: None without a frame filter."""
 
-    def __init__(
-        self, node: NodeMachine, max_in_flight: int, streams: Streams | None, difficulty: Mapping[str, DifficultyPredictor]
-    ) -> None:
+    def __init__(self, node: NodeMachine, max_in_flight: int, streams: Streams | None) -> None:
         self.streams = streams
         self._node = node
         self._max_in_flight = max_in_flight
         self._shares = node.identity.tenancy.bounds(max_in_flight)
-        self._difficulty = difficulty
 
     def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
         """The status and the reason if the device does not accept the request. `assigned`: None without its version."""
@@ -104,13 +98,12 @@ class Intake:
         )
 
     def inspection(self, request: DeviceRequest) -> Inspect | None:
-        """The instruction to inspect the input for the filter, the cache and the difficulty predictor; None if none needs it."""
+        """The instruction to inspect the input for the filter and the cache; None if neither needs it."""
         task = request.task
         side = self.streams.config.side if self.streams is not None and request.stream is not None and not task.fresh else 0
-        difficulty = self._difficulty.get(task.model) if request.submit.decision is None else None
-        if not side and difficulty is None and (task.fresh or not self._node.cache.in_use):
+        if not side and (task.fresh or not self._node.cache.in_use):
             return None
-        return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side, difficulty=difficulty)
+        return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side)
 
     def skip(self, request: DeviceRequest, event: Inspected) -> ExitAnswer | None:
         """End the task of an unchanged frame, and return the answer to the last processed one. None for other inputs."""

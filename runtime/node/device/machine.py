@@ -4,7 +4,7 @@
                              ^------------ Lost ------------+
                                            Hedging ---------^  if the answer from above is overdue
 
-With a filter, a cache or a difficulty predictor, the input is inspected first. If the frame filter skips a frame, the device answers
+With a filter or a cache, the input is inspected first. If the frame filter skips a frame, the device answers
 at once. It looks in the result cache after the decision, because the decision is part of the key.
 
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
@@ -15,14 +15,13 @@ A device without clients becomes idle, and then sends little. The next message o
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
 
 from drlctl.runtime import messages
 from drlctl.runtime.energy.radio import Radio
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import JobView, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
 from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
@@ -74,7 +73,6 @@ class DeviceMachine:
         controller: str = "",
         fallback: Fallback | None = None,
         streams: Streams | None = None,
-        difficulty: Mapping[str, DifficultyPredictor] | None = None,
         read: ReadAnswer = read_answer,
     ) -> None:
         self.node = node
@@ -88,11 +86,10 @@ class DeviceMachine:
         self._used_at_s: float | None = None
         """When a client last sent a message, or the device last had work."""
         self._is_idle = False
-        self.intake = Intake(node, topology.max_in_flight, streams, difficulty or {})
+        self.intake = Intake(node, topology.max_in_flight, streams)
         self.observer = Observer(node, topology, self.requests, self._radio)
         self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight)
-        self.hedging = Hedging(node, self.requests)
-        self._hedges = topology.hedge
+        self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -187,8 +184,7 @@ class DeviceMachine:
         if isinstance(send.message, Work):
             request = self.requests[send.request_id]
             self.outcomes.sent(request, send, at_s)
-            if self._hedges:
-                self.hedging.sent(request, at_s)
+            self.hedging.sent(request, at_s)
         elif isinstance(send.message, messages.Ping):
             self.outcomes.pinged(at_s)
 
@@ -225,7 +221,6 @@ class DeviceMachine:
         if event.error:
             return self.node.pipeline.fail(task, "bad_input", event.error)
         request = self.requests[task.request_id]
-        request.difficulty = event.difficulty
         last = self.intake.skip(request, event)
         if last is None:
             return self._decide(request, event.at_s)
@@ -255,14 +250,22 @@ class DeviceMachine:
             ]
         self.observer.decided(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
+        if task.unsure is not None:
+            pipeline.remove(task)
+            task.question = None  # the cache must not repeat it
+            return [Finished(task, task.unsure, 0)]
         if recalled := pipeline.recall(task, decision, 0, at_s):
             return [*tau, *recalled]
         refusal = self.observer.late_above(request, decision, at_s)
-        return [*tau, *(pipeline.run(task, decision, at_s) if refusal is None else pipeline.refuse(task, refusal))]
+        if refusal is None or task.hosted.manifest.has_own_answer(decision):
+            return [*tau, *pipeline.run(task, decision, at_s)]
+        return [*tau, *pipeline.refuse(task, refusal)]
 
     def _on_lost(self, lost: Lost, at_s: float) -> Effects:
         """Let the fallback decide a request again that was lost with a tier above."""
         request = self.requests[lost.task.request_id]
+        if lost.task.unsure is not None:
+            return [self._hedge(request, at_s)]
         if lost.task.state == "overdue":  # the device computes it already
             return []
         if request.overdue is not None:  # but that has failed
@@ -290,7 +293,7 @@ class DeviceMachine:
         request.above_s = ()
         request.task.begin_again(request.input)
 
-    def _on_finished(self, finished: Finished, at_s: float) -> list[Send]:
+    def _on_finished(self, finished: Finished, at_s: float) -> list[Instruction]:
         task = finished.task
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
@@ -302,6 +305,9 @@ class DeviceMachine:
                 return []
             self.outcomes.backup_ended(request, request.overdue, at_s)
             request = request.overdue
+        if answer is None and task.unsure is not None and finished.logits is not task.unsure:
+            self.node.pipeline.hold(task)
+            return self._act([Lost(task, "")], at_s)
         outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
         if answer is None and request.has_own_floats and is_well_formed(*result):
             return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s, output=outputs)]

@@ -79,7 +79,6 @@ class Observer:
             file_bytes=request.file_bytes,
             tensor_bytes=request.tensor_bytes,
             max_similarity=request.max_similarity,
-            difficulty=request.difficulty,
             job=job,
             version=task.hosted.version,
             contention=route.contention,

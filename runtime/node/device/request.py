@@ -39,8 +39,6 @@ class DeviceRequest:
     stream: StreamName | None = None
     """Set if the input is a frame of a stream."""
     filter_result: FilterResult | None = None
-    difficulty: tuple[float, ...] = ()
-    """As in Observation."""
 
     origin: DecisionOrigin | None = None
     """None if the client decides."""

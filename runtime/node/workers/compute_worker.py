@@ -13,6 +13,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -29,6 +30,7 @@ from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
 from drlctl.runtime.protocol.queue.measurements import MEASURING_S
+from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import spec_of
 
@@ -48,6 +50,16 @@ Done = Computed | ComputedBatch | MeasuredRun
 
 
 NOT_DECODED = Timing(0.0, 0.0)
+
+
+class _Ran(NamedTuple):
+    """The outputs for each input of a job's segment, the exit that gave them, and the reference seconds of all."""
+
+    outputs: list[list[np.ndarray]]
+    exit: int | None
+    reference_s: float
+    unsure: Payload | None = None
+    """As in Computed."""
 
 
 class ComputeWorker:
@@ -142,11 +154,13 @@ class ComputeWorker:
         unpacked = [unpack(row.payload) for row in rows]
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
         read_at_s = time.perf_counter()
-        outputs, exit, reference_s = self._run(first, inputs, fixed_fraction)
+        outputs, exit, reference_s, unsure = self._run(first, inputs, fixed_fraction)
         if self._meter is not None and len(rows) == 1:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             self._meter.add(self._engines[first.model], first.variant, stages, decodings[0], is_alone=first.is_alone)
-        payloads = [pack(tensors, IDENTITY if exit is not None else row.codec) for row, tensors in zip(rows, outputs, strict=True)]
+        payloads = [
+            pack(tensors) if exit is not None else self._passed_on(row, tensors) for row, tensors in zip(rows, outputs, strict=True)
+        ]
         codecs_s = list(map(_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
         self._runs.add(_segment(first, len(rows)), time.perf_counter() - started_at_s)
@@ -168,14 +182,19 @@ class ComputeWorker:
                 overran=overran and row is first,
                 batch=len(rows) if row.start < row.stop else 0,
                 worker=row.worker,
+                unsure=unsure,
             )
             for row, payload in zip(rows, payloads, strict=True)
         ]
 
-    def _run(
-        self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float
-    ) -> tuple[list[list[np.ndarray]], int | None, float]:
-        """The outputs for each input of the job's segment, the exit that gave them, and the reference seconds of all."""
+    def _passed_on(self, job: Run, tensors: Sequence[np.ndarray]) -> Payload:
+        """The payload for the next node. The next model of a task gets a picture file as it came, unless the codec is for pictures."""
+        manifest = self._engines[job.model].manifest
+        if manifest.models and manifest.is_file(job.payload.specs) and not is_for_pictures(job.codec):
+            return job.payload
+        return pack(tensors, job.codec)
+
+    def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
         engine = self._engines[job.model]
         threaded = engine.threaded(job.variant) if job.is_alone else None
         if threaded is None:
@@ -189,11 +208,11 @@ class ComputeWorker:
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
         """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
-        if job.start or len(tensors) != 1 or tensors[0].ndim != 1:
+        if len(tensors) != 1 or tensors[0].ndim != 1:
             return tensors, NOT_DECODED
         manifest = self._engines[job.model].manifest
         (file,) = tensors
-        if manifest.pictures is None or not manifest.is_file((spec_of(file),)):
+        if manifest.pictures is None or not manifest.is_input(job.start) or not manifest.is_file((spec_of(file),)):
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
         picture = manifest.decode(file)
@@ -301,15 +320,14 @@ def _first(job: Job) -> Run | RunMeasure:
     return job.rows[0] if isinstance(job, RunBatch) else job
 
 
-def _run_on(
-    engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float
-) -> tuple[list[list[np.ndarray]], int | None, float]:
+def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
     segment = (job.variant, job.start, job.stop, job.exit)
     if len(inputs) > 1:
         reference_s = affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs))
-        return engine.run_batch(*segment, inputs), job.exit, reference_s
+        return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
-    return [answer.tensors], answer.exit, answer.reference_s
+    unsure = pack([answer.unsure]) if engine.manifest.models and answer.exit is None and answer.unsure is not None else None
+    return _Ran([answer.tensors], answer.exit, answer.reference_s, unsure)
 
 
 def _segment(job: Run, num_rows: int) -> tuple[object, ...]:

@@ -1,4 +1,4 @@
-"""Inspection of inputs for a node's result cache, frame filter and difficulty predictor.
+"""Inspection of inputs for a node's result cache and frame filter.
 
 Small inputs are inspected on the poll loop, others in a thread. That is not the compute thread, because a cache hit saves the wait for it.
 """
@@ -16,7 +16,7 @@ from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.cache import Fingerprint
 from drlctl.runtime.inference.cache.fingerprint import payload_digest
-from drlctl.runtime.inference.image_features import thumbnail
+from drlctl.runtime.inference.thumbnails import thumbnail
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack
 
@@ -56,29 +56,27 @@ class Inspector(JobThread[Inspect, Inspected]):
             at_s=finished_at_s,
             fingerprint=inspection.fingerprint,
             thumbnail=inspection.thumbnail,
-            difficulty=inspection.difficulty,
             error=error,
         )
 
     def _pace(self, job: Inspect, started_at_s: float) -> None:
         """Wait until the emulated tier would be done, based on the shortest such inspection, so that host noise is not multiplied."""
-        what = (job.digest, job.sketcher is not None, job.thumbnail_side, job.difficulty is not None)
+        what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)
         least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: _timed_inspection_s(job))
         self.stopping.wait(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
 
 
 class Inspection(NamedTuple):
-    """The requested results of an inspection; others are None or empty."""
+    """The requested results of an inspection; others are None."""
 
     fingerprint: Fingerprint | None = None
     thumbnail: np.ndarray | None = None
-    difficulty: tuple[float, ...] = ()
 
 
 def inspect_input(job: Inspect) -> Inspection:
     """Inspect an input as requested. Raises InvalidInput if it should be a picture and is none; MalformedMessage."""
-    needs_tensors = job.thumbnail_side or job.difficulty is not None or (job.digest and job.sketcher is not None)
+    needs_tensors = job.thumbnail_side or (job.digest and job.sketcher is not None)
     tensors = unpack(job.payload).tensors if needs_tensors else []
     if tensors and job.file_for is not None:
         tensors = [job.file_for.decode(tensors[0])]
@@ -86,13 +84,12 @@ def inspect_input(job: Inspect) -> Inspection:
     if job.digest:
         sketch = job.sketcher.sketch(tensors) if job.sketcher is not None else None
         fingerprint = Fingerprint(digest=payload_digest(job.payload), sketch=sketch)
-    if not job.thumbnail_side and job.difficulty is None:
+    if not job.thumbnail_side:
         return Inspection(fingerprint)
     picture, *others = tensors
     if others:
-        raise InvalidTensor(f"frame filter and difficulty predictor need inputs of one picture, got {1 + len(others)} tensors")
-    small = thumbnail(picture, job.thumbnail_side) if job.thumbnail_side else None
-    return Inspection(fingerprint, small, job.difficulty.predict(picture) if job.difficulty is not None else ())
+        raise InvalidTensor(f"the frame filter needs inputs of one picture, got {1 + len(others)} tensors")
+    return Inspection(fingerprint, thumbnail(picture, job.thumbnail_side))
 
 
 def _timed_inspection_s(job: Inspect) -> float:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing, measure_speed
-from drlctl.runtime.messages import Speed
+from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 
 log = logging.getLogger(__name__)
@@ -51,9 +51,16 @@ class SpeedMeter:
     """
 
     def __init__(
-        self, engines: Mapping[str, Engine], wake: Callable[[], None], *, emulated: float | None = None, may_measure: bool = True
+        self,
+        engines: Mapping[str, Engine],
+        wake: Callable[[], None],
+        tier: Tier = "edge",
+        *,
+        emulated: float | None = None,
+        may_measure: bool = True,
     ) -> None:
         self._engines = engines
+        self._tier = tier
         self._emulated = emulated and min(emulated, MAX_SLOWDOWN)
         self._may_measure = may_measure and emulated is None
         self._versions: dict[str, _Version] = {}
@@ -119,7 +126,7 @@ class SpeedMeter:
 
         speed = None
         try:
-            speed = measure_speed(version.engine, must_stop)
+            speed = measure_speed(version.engine, must_stop, self._tier)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
             log.debug("%s cannot be measured on random inputs: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())

@@ -23,7 +23,7 @@ class PayloadSizes:
 
         `file_bytes`: size of the input if it is a picture file, which is sent as it is unless the codec is one for pictures.
         """
-        if cut == 0 and file_bytes and not is_for_pictures(decision.codec):
+        if file_bytes and hosted.manifest.is_input(cut) and not is_for_pictures(decision.codec):
             return file_bytes + HEADER_BYTES
         key = (hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:

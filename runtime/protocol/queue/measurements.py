@@ -31,6 +31,7 @@ class Measurements:
         self._models = models
         self._scheduler = scheduler
         self._down = downstream
+        self._tier = identity.tier
         self._slowdown = identity.slowdown
         self._max_waiting = identity.max_waiting
         self._loading = loading
@@ -136,6 +137,7 @@ class Measurements:
                 raise InvalidInput(f"exit {measure.exit} needs stop={end}, got {measure.stop}")
         if measure.variant not in manifest.variants:
             raise InvalidInput(f"variant {measure.variant!r} does not exist; {measure.model} has {', '.join(manifest.variants)}")
+        end = min(end, manifest.largest_segment(self._tier)[1])
         if not 0 <= measure.start < measure.stop <= end:
             raise InvalidInput(f"expected 0 <= start < stop <= {end}, got stages [{measure.start}, {measure.stop})")
         return manifest.reference_s(measure.variant, measure.start, measure.stop, measure.exit)

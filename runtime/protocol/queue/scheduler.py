@@ -192,7 +192,7 @@ class Scheduler:
 
     def _decode_s(self, manifest: Manifest, run: Run) -> float:
         """Expected seconds to decode the job's input if it is a picture file."""
-        if run.start or manifest.pictures is None or not manifest.is_file(run.payload.specs):
+        if not manifest.is_input(run.start) or manifest.pictures is None or not manifest.is_file(run.payload.specs):
             return 0.0
         return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
 
@@ -214,6 +214,8 @@ class Scheduler:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
         hosted = task.hosted
         if stop == hosted.manifest.end(decision) or (up := self._peers.up_for(task)) is None:
+            return 0.0
+        if self._identity.tier == "device" and hosted.manifest.has_own_answer(decision):
             return 0.0
         return up.sending_s(self._sizes.expected_bytes(hosted, decision, stop), at_s) + self.time_above_s(hosted, decision, up)
 

@@ -15,7 +15,6 @@ CALM_S = 5.0
 FALLBACK_REASONS = (
     "drift",
     "non_finite",
-    "other_difficulty",
     "no_decision",
     "bad_decisions",
     "controller_down",

@@ -17,7 +17,6 @@ from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, question_of
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
-from drlctl.runtime.inference.difficulty import DifficultyPredictor
 from drlctl.runtime.messages import NOBODY, Decision, Tier, client_of
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
@@ -55,13 +54,11 @@ class RequestCache:
         """Whether the node has a cache."""
         return self._cache is not None
 
-    def inspect(
-        self, task: Task, stage: int, slowdown: float, *, thumbnail_side: int = 0, difficulty: DifficultyPredictor | None = None
-    ) -> Inspect:
+    def inspect(self, task: Task, stage: int, slowdown: float, *, thumbnail_side: int = 0) -> Inspect:
         """The instruction to inspect a request's input, the tensors of cut `stage`. Fresh requests get no fingerprint."""
         task.state = "inspecting"
         manifest = task.hosted.manifest
-        is_file = stage == 0 and manifest.is_file(task.payload.specs)
+        is_file = manifest.is_input(stage) and manifest.is_file(task.payload.specs)
         is_typical = is_file or (stage == 0 and task.payload.specs == manifest.inputs)  # others have other sizes or ranges of values
         return Inspect(
             request_id=task.request_id,
@@ -70,7 +67,6 @@ class RequestCache:
             digest=self.in_use and not task.fresh,
             sketcher=self._sketchers.get(task.hosted.key) if is_typical else None,
             thumbnail_side=thumbnail_side if is_typical else 0,
-            difficulty=difficulty if is_typical else None,
             slowdown=slowdown,
         )
 

@@ -13,14 +13,13 @@ from hypothesis import strategies as st
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile
 from drlctl.runtime.messages import Decided, JobView, LinkView, NodeView, Observation, Refused
 from drlctl.serving.decisions import GuardedPolicy, prepare
 from drlctl.serving.fallback import DeviceFallback
 from tests.drlctl.bundles import make_bundle, make_cost_model
-from tests.envs.profiles import looking, make_observation, make_profile, make_scenario, with_difficulty
+from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
 
@@ -49,24 +48,6 @@ def test_the_queue_price_decides_for_a_model_with_a_cost_model() -> None:
         request_id=1, decision=QueuePrice(other).decide(observation), decided_by="fallback", reason="unknown_model"
     )
     assert (answer.by, answer.reason) == ("fallback", "unknown_model")
-
-
-def test_other_exits_difficulty_is_refused() -> None:
-    """A bundle trained with error predictions refuses observations without them, and other bundles ignore them."""
-    scenario = looking(make_scenario())
-    every = build_cost_model(with_difficulty(make_profile(scenario)), scenario)
-    trained_model = every.restrict(make_cost_model().decisions)
-    controller = GuardedPolicy(prepare(make_bundle(cost_model=trained_model)))
-    assert controller.answer(make_observation(difficulty=(0.1,) * 4)).reason == "policy"
-    for wrong in ((), (0.1, 0.2)):
-        answer = controller.answer(make_observation(difficulty=wrong))
-        assert isinstance(answer.message, Refused)
-        assert f"of 4 exits, but the device sends that of {len(wrong)}" in answer.message.message
-        assert (answer.by, answer.reason) == ("nobody", "other_difficulty")
-    usual = GuardedPolicy(prepare(make_bundle()))
-    assert usual.answer(make_observation(difficulty=(0.1,))).message == usual.answer(make_observation()).message
-    with pytest.raises(InvalidBundle, match=r"fp32 exit 0, .* got predictions for no exit"):
-        usual.loaded.check_successor(prepare(make_bundle(cost_model=trained_model)))
 
 
 def test_other_features_are_refused() -> None:

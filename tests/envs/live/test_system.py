@@ -23,12 +23,9 @@ from drlctl.envs.make import make_live_devices, shipped_profile
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, calibration_scenario, fit_overheads, residuals
-from drlctl.envs.workload import draw_requests
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, Outcome
-from drlctl.runtime.profiling.inspection import profile_difficulty
-from tests.envs.profiles import looking
 from tests.runtime.live_helpers import wait_until
 
 pytestmark = pytest.mark.timed
@@ -147,28 +144,6 @@ def test_live_play_brings_repeated_and_varied_pictures(digits_model: Path) -> No
         shares.append(kinds.count("cache-exact") / len(kinds))
     assert shares[0] > 0.5
     assert shares[1] == 0.0
-
-
-def test_the_device_tells_what_the_profile_says_of_each_picture(digits_model: Path) -> None:
-    """The device's error predictions equal the profile's, and their time is part of the breakdown."""
-    scenario, difficulty = looking(short(8, rate_per_s=20.0)), profile_difficulty(digits_model, 1.0)
-    profile = msgspec.structs.replace(shipped_profile("digits-cnn"), difficulty=difficulty)
-    expected = profile.predicted_errors("test")
-    examples = draw_requests(scenario.workload, 3, expected.shape[1]).example
-    with launch_live(scenario, profile=profile) as live:
-        step = live.reset(3)
-        outcomes, predicted = list(step.outcomes), {}
-        while step.observation is not None:
-            predicted[step.observation.request_id] = step.observation.difficulty
-            step = live.execute(Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2))
-            outcomes += step.outcomes
-    assert len(predicted) >= 4
-    for request_id, probabilities in predicted.items():
-        assert probabilities == tuple(expected[:, examples[request_id]].tolist())
-    for outcome in outcomes:
-        if outcome.status == "ok":
-            assert outcome.breakdown.reuse_s[0] > 0
-            assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
 
 
 @pytest.mark.slow

@@ -272,9 +272,10 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(e
         np.testing.assert_array_equal(each.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image))
         each.load("fp32", 0, 5, None)
         each.free_file_contents()
+    files = engine.manifest.variants["fp32"].segments
     kernels = [
-        {value.data_ptr() for value in getattr(each._sessions[key].session.session, "shared", {}).values()}
-        for each, key in ((first, ("fp32", 0, 7, 2)), (second, ("fp32", 0, 7, 2)), (second, ("fp32", 2, 3, None)))
+        {value.data_ptr() for value in getattr(each._sessions["fp32", files[key]].session.session, "shared", {}).values()}
+        for each, key in ((first, "0-7x2"), (second, "0-7x2"), (second, "2-3"))
     ]
     assert kernels[0] == kernels[1] > kernels[2] > set()
     del each, first, second

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter, difference
-from drlctl.runtime.inference.image_features import thumbnail
+from drlctl.runtime.inference.thumbnails import thumbnail
 
 
 def frame(level: int) -> np.ndarray:

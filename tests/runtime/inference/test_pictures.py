@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.image_features import block_means, grey, thumbnail
+from drlctl.runtime.inference.thumbnails import block_means, grey, thumbnail
 
 
 def test_grey_weighs_the_colours() -> None:

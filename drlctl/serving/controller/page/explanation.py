@@ -8,7 +8,6 @@ import numpy as np
 from drlctl.agents.heuristics.generalist import Generalist
 from drlctl.agents.learned.network import MASKED_LOGIT
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.cost.comparison import plain_state
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -80,7 +79,7 @@ def _learned_scores(observation: Observation, basis: DecisionBasis, raw: RawStat
 
 def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> list[Candidate]:
     model = basis.cost_model
-    raw = RawState.from_observation(origin.observation) if model.difficulty else plain_state(origin.observation)
+    raw = RawState.from_observation(origin.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]

@@ -157,6 +157,8 @@ def choice_of(decision: Decision | None, cost_model: CostModel) -> DecisionText:
         return DecisionText(decision.model, decision.label())
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
+    if cost_model.models:
+        details = [decision.variant, " then ".join(cost_model.models[0 if decision.early_exit else decision.exit : decision.exit + 1])]
     return DecisionText(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
 
 

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.difficulty import ensure_difficulty
 from drlctl.runtime.models.registry import register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.workflows.modelling.splitting import split_network
@@ -96,13 +95,10 @@ def test_a_registered_model_is_split_as_it_is_built(own: Path, monkeypatch: pyte
 
 def test_show_tells_what_was_measured(digits_model: Path, tmp_path: Path, run_here: RunHere) -> None:
     """`show` prints a built model's cuts, times and accuracies for each variant."""
-    ensure_difficulty(digits_model)
     shown = run_here("models", "show", "digits-cnn", cwd=tmp_path)
     assert shown.returncode == 0, shown.stderr
     assert "stages    7, exits after 3, 5, 7" in shown.stdout
     assert shown.stdout.count("next stage ms") == 2
-    assert "prediction of errors from the input, fitted to 337 validation pictures" in shown.stdout
-    assert "A prediction is used if it is clearly better than the base rate." in shown.stdout
     entry = json.loads(run_here("models", "show", "digits-cnn", "--json", cwd=tmp_path).stdout)
     assert entry["directory"] == str(digits_model)
     assert entry["manifest"]["exit_ends"] == [3, 5, 7]

@@ -88,7 +88,6 @@ def test_profile_train_evaluate(site: Site, digits_model: Path, run_here: RunHer
     monkeypatch.setattr("drlctl.runtime.profiling.profiler.REPEATS", 2)
     monkeypatch.setattr("drlctl.runtime.profiling.profiler.LEAKAGE_EXAMPLES", 8)
     monkeypatch.setattr("drlctl.workflows.profiles.profiling.loaded_bytes", lambda *_: 0)  # these two take seconds, and use no nodes
-    monkeypatch.setattr("drlctl.workflows.profiles.profiling.profile_difficulty", lambda *_: None)
     monkeypatch.setattr(clients, "PRESENT_S", 0.0)
     (tmp_path / "my.toml").write_text(SCENARIO)
 

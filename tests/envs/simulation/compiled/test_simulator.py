@@ -12,7 +12,6 @@ from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.objective import Objective, cost
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.workload import BackgroundConfig
@@ -24,11 +23,7 @@ from drlctl.runtime.topology import LinkConfig, TierConfig
 from drlctl.runtime.transport.link_rates import CellularRate
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import (
-    DIFFICULTY_TARGETS,
-    NUM_EXAMPLES,
-    looking,
     make_profile,
-    with_difficulty,
 )
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
 
@@ -122,21 +117,6 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
 def random_actions(num_decisions: int, num_requests: int = 300, num_envs: int = NUM_ENVS) -> np.ndarray:
     """Random decisions, so that requests overtake each other at every queue."""
     return np.random.default_rng(0).integers(num_decisions, size=(num_requests, num_envs))
-
-
-def test_predicted_errors_are_charged() -> None:
-    """With `expected_error`, an answer costs its predicted error, or its exit's average error without a prediction."""
-    scenario, profile = looking(busy_scenario()), with_difficulty(make_profile())
-    decisions = valid_decisions(profile)
-    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=1)
-    answers, examples = Setup(scenario, profile, sim.cost_model, "validation", expected_error=True).answers, np.arange(NUM_EXAMPLES)
-    for action, decision in enumerate(decisions):
-        wrong = answers.wrong(np.full(NUM_EXAMPLES, action), examples)
-        target = (decision.variant, decision.exit)
-        if target in DIFFICULTY_TARGETS:
-            np.testing.assert_allclose(wrong, profile.predicted_errors("validation")[DIFFICULTY_TARGETS.index(target)], atol=1e-12)
-        else:
-            assert set(wrong.tolist()) == {sim.cost_model.expected_error[action]}
 
 
 def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
@@ -244,5 +224,3 @@ def test_impossible_demands_are_refused() -> None:
         VectorSim(busy_scenario(), profile, 2, decisions=valid_decisions(profile)).reset([1])
     with pytest.raises(InvalidProfile, match="no accuracy"):
         VectorSim(busy_scenario(), profile, 2, split="unheard-of")
-    with pytest.raises(InvalidProfile, match=r"techniques\.difficulty = false"):
-        VectorSim(looking(busy_scenario()), profile, 2)

@@ -28,7 +28,15 @@ from drlctl.runtime.topology import DeviceGroup, EdgeGroup, LinkConfig
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
-from tests.envs.profiles import TECHNIQUES, looking, make_profile, make_rich_profile, unemulated, with_cores, with_difficulty, with_files
+from tests.envs.profiles import (
+    TECHNIQUES,
+    make_profile,
+    make_rich_profile,
+    make_task_profile,
+    unemulated,
+    with_cores,
+    with_files,
+)
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
 from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, random_actions, worlds
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
@@ -114,13 +122,16 @@ def test_it_is_exact_with_picture_files() -> None:
     check(scenario, profile, valid_decisions(profile, techniques), unlike=FUTURE)
 
 
-def test_it_is_exact_with_error_predictions() -> None:
-    """Both simulators give the same results with error predictions."""
-    scenario = looking(changed())
-    profile = with_difficulty(make_profile(scenario))
-    assert profile.difficulty is not None
-    instant = msgspec.structs.replace(profile, difficulty=msgspec.structs.replace(profile.difficulty, look_s=0.0))
-    check(scenario, instant, valid_decisions(profile))
+def test_it_is_exact_with_a_task() -> None:
+    """Both simulators give the same results for each model and for cascades, also if those are late or lose their edge."""
+    techniques = Techniques(picture_codecs=("webp30",), early_exit=True)
+    patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S)
+    profile = make_task_profile(patient)
+    decisions = valid_decisions(profile, techniques)
+    check(patient, profile, decisions, unlike=FUTURE)
+    cascades = [decision for decision in decisions if decision.label() == "fp32 x<1 d1-e2"]
+    hurried = changed(techniques=techniques, workload__deadline_s=0.15, topology__uplink=BREAKING)
+    check(hurried, profile, cascades, unlike=FUTURE)
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])

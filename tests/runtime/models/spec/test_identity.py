@@ -44,7 +44,6 @@ UNRELATED = (
     "messages",
     "models.build",
     "models.building.from_onnx",
-    "models.difficulty",
     "models.spec.identity",
     "models.networks.resnet",
     "models.spec.zoo",

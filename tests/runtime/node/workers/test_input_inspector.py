@@ -10,19 +10,12 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.inference.cache import Sketcher
-from drlctl.runtime.inference.difficulty import DifficultyCard, DifficultyPredictor, ExitDifficulty
-from drlctl.runtime.inference.image_features import thumbnail
-from drlctl.runtime.inference.logistic import Logistic
+from drlctl.runtime.inference.thumbnails import thumbnail
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.node.workers.input_inspector import LOOP_BYTES, Inspector
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
-EVEN = DifficultyPredictor(
-    card=DifficultyCard(model="tiny", version="1", exits=(ExitDifficulty(variant="fp32", exit=0, predicted=True),)),
-    models=(Logistic(mean=np.zeros(71), scale=np.ones(71), weights=np.zeros(71), bias=0.0),),
-)
-"""Predicts an error of 1/2 for every image."""
 PICTURE = np.arange(64, dtype=np.uint8).reshape(1, 1, 8, 8)
 
 
@@ -56,15 +49,6 @@ def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
     assert seen.payload is requested.payload
     nothing = inspector.inspect(msgspec.structs.replace(requested, digest=False, sketcher=None, thumbnail_side=0))
     assert (nothing.fingerprint, nothing.thumbnail, nothing.error) == (None, None, "")
-
-
-def test_it_predicts_errors(inspector: Inspector) -> None:
-    """The result has the predicted errors if requested, or the reason why there are none."""
-    requested = msgspec.structs.replace(job(side=0), digest=False, sketcher=None, difficulty=EVEN)
-    assert inspector.inspect(requested).difficulty == EVEN.predict(PICTURE) == (2048 / 4095,)
-    assert inspector.inspect(job()).difficulty == ()
-    small = inspector.inspect(msgspec.structs.replace(requested, payload=pack([PICTURE[..., :4]])))
-    assert "8x8 pixels" in small.error
 
 
 def test_only_small_inputs_are_inspected_in_the_loop(inspector: Inspector) -> None:
