@@ -58,11 +58,11 @@ class Hosts:
         return (self._work / host / "log").read_text()
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
+def until(what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) -> None:
     began_s = time.monotonic()
     while not condition():
-        if time.monotonic() - began_s > LIMIT_S:
-            sys.exit(f"not within {LIMIT_S:g} s: {what}")
+        if time.monotonic() - began_s > limit_s:
+            sys.exit(f"not within {limit_s:g} s: {what}")
         time.sleep(0.1)
     print(f"  after {time.monotonic() - began_s:.1f} s: {what}")
 

@@ -60,14 +60,8 @@ class Network:
         self._stack = stack
         self._version = ip_version
         self._pids = {"device": os.getpid()}
-        for host in ("modem", "edge", "cloud"):
-            holder = self.spawn("device", "unshare", "--net", "sh", "-c", "echo; read line", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            assert holder.stdout is not None
-            holder.stdout.readline()
-            self._pids[host] = holder.pid
-        for host in self._pids:
-            self.shell(host, "ip link set lo up; echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding")
-            self.shell(host, "echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
+        for host in ("device", "modem", "edge", "cloud"):
+            self._add_host(host)
         self._uplink = self._wire("modem", "device")
         wan = self._wire("edge", "cloud")
         self.shell("modem", f"ip link add name neck type veth peer name neck netns {self._pids['edge']}")
@@ -78,6 +72,29 @@ class Network:
             self.shell(host, f"ip -{ip_version} route add default via {self.ip(link, number)} congctl cubic")
         self._set(wan, WAN_DELAY_S, 0.0)
         self.set_link(20)
+
+    def _add_host(self, host: str) -> None:
+        if host not in self._pids:
+            holder = self.spawn("device", "unshare", "--net", "sh", "-c", "echo; read line", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert holder.stdout is not None
+            holder.stdout.readline()
+            self._pids[host] = holder.pid
+        self.shell(host, "ip link set lo up; echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding")
+        self.shell(host, "echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
+
+    def add_device(self, host: str, mbit: float) -> None:
+        """A further host with a cable to the edge.  The kernel limits its uplink, and nothing delays it."""
+        link = len(self._pids)
+        self._add_host(host)
+        self.shell("edge", f"ip link add name to{link} type veth peer name far netns {self._pids[host]}")
+        for side, interface, number in (("edge", f"to{link}", 2), (host, "far", 1)):
+            self.shell(side, f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface} up")
+        self.shell(host, f"ip -{self._version} route add default via {self.ip(link, 2)} congctl cubic")
+        self.shell(host, f"tc qdisc add dev far root tbf rate {mbit * 1e3:.0f}kbit burst 1600 limit {LEAST_BUFFER_BYTES}")
+
+    def on(self, host: str, *command: object) -> list[str]:
+        """The command line that runs a command on a host."""
+        return ["nsenter", "--target", str(self._pids[host]), "--net", *map(str, command)]
 
     def ip(self, link: int, number: int) -> str:
         return PREFIXES[self._version].format(link, number)
@@ -96,14 +113,12 @@ class Network:
 
     def spawn(self, host: str, *command: object, **options: Any) -> subprocess.Popen[bytes]:
         """Start a process on a host."""
-        process = self._stack.enter_context(
-            subprocess.Popen(["nsenter", "--target", str(self._pids[host]), "--net", *map(str, command)], **options)
-        )
+        process = self._stack.enter_context(subprocess.Popen(self.on(host, *command), **options))
         self._stack.callback(process.kill)
         return process
 
     def shell(self, host: str, script: str) -> None:
-        subprocess.run(["nsenter", "--target", str(self._pids[host]), "--net", "sh", "-ec", script], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(self.on(host, "sh", "-ec", script), check=True, stdout=subprocess.DEVNULL)
 
     def _wire(self, near: str, far: str) -> subprocess.Popen[bytes]:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}

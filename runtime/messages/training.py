@@ -56,7 +56,7 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_examples: int
     num_parameters: int
     resumed_round: int = 0
-    """Rounds that an earlier run of the job completed, from the node's state folder."""
+    """Rounds that the job has completed already: before this start, or in an earlier run whose state the node has saved."""
     num_held_back: Count = 0
     """Examples of a client with its own data that only measure accuracy."""
     classes: bytes = b""

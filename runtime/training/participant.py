@@ -318,7 +318,10 @@ class Participant:
         return [*self.abandon(erase=stop.erase), *refusals, self._ports.down_control(peer, answer)]
 
     def _ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
-        return self._ports.down_control(peer, _as_ready(request_id, prepared))
+        ready = _as_ready(request_id, prepared)
+        if self._role is not None and self._decides_rounds:  # it may have gone on without a session
+            ready = replace(ready, resumed_round=self._role.report(request_id, 0).round)
+        return self._ports.down_control(peer, ready)
 
     def _busy(self, peer: bytes, request_id: int) -> Instruction:
         return self._refuse(peer, request_id, self._why_busy())

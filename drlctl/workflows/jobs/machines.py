@@ -79,7 +79,10 @@ def on_machines(job: FitJob, machines: Machines) -> FitJob:
         raise InvalidInput(f"a job needs devices with data and the edge above them, got {len(machines.devices)} and {len(machines.edges)}")
     needs_cloud = len(machines.edges) > 1 or job.architecture == "hierarchical"
     if len(machines.clouds) > 1 or (needs_cloud and not machines.clouds):
-        raise InvalidInput(f"a {job.architecture} job with {len(machines.edges)} edges needs one cloud, got {len(machines.clouds)}")
+        raise InvalidInput(
+            f"a {job.architecture} job with {len(machines.edges)} edges needs one cloud as its server, got {len(machines.clouds)};"
+            " give the --address of one, or add one to the site with `drlctl token new cloud`"
+        )
     try:
         return replace(job, data=replace(job.data, num_clients=len(machines.devices)), root="cloud" if machines.clouds else "edge")
     except ValueError as exc:
