@@ -44,8 +44,8 @@ PAGE = Path(__file__).parents[1] / "docs/how-to/train-a-network.md"
 SHOPS = {"shop-a": "device", "shop-b": "shop-b", "shop-c": "shop-c"}
 """Shop -> its host in the network."""
 KILLED = "shop-a"
-UPLINK_MBIT = 2.0
-PERIOD_S = 2.0
+UPLINK_MBIT = 4.0
+PERIOD_S = 0.5
 """Time between two requests of a shop."""
 NUM_JUDGED = 100
 """Requests of each shop before the job, and after the release.  They are the same pictures."""
@@ -198,7 +198,7 @@ def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till]) -> Seen:
         till.start()
         stack.callback(till.stop)
     fit = hosts.start("edge", *command("drlctl fit"))
-    wait_for("some rounds are done", r"round \d\d of")
+    wait_for("a round is done", r"round \d+ of")
     killed_s = time.monotonic()
     kill(nodes[KILLED])
     wait_for(f"rounds go on without {KILLED}", f"goes without {KILLED}")

@@ -84,7 +84,9 @@ def follow(session: FitSession, progress: Progress, result: Path | None = None, 
     away = set(absent)
 
     def on_record(record: RoundRecord, _: FitReport) -> None:
-        if job.data.is_own and record.round > before:
+        if record.round <= before:
+            return
+        if job.data.is_own:
             note(*(f"round {record.round} goes without {name}" for name in record.missing if name not in away))
             note(*(f"{name} takes part from round {record.round} on" for name in record.clients if name in away))
             away.update(record.missing)

@@ -92,8 +92,9 @@ def _listing(repository: str, revision: str | None, target: str) -> tuple[set[st
         with _hub(target) as hub:
             return {file.rfilename for file in hub.model_info(repository, revision=revision).siblings}, revision
     except PeerLost as lost:
+        needed = [CONFIG, PREPROCESSOR]  # by default, the cache would need all files of the repository
         try:
-            snapshot = Path(hub.snapshot_download(repository, revision=revision, local_files_only=True))
+            snapshot = Path(hub.snapshot_download(repository, revision=revision, local_files_only=True, allow_patterns=needed))
         except FileNotFoundError:
             raise lost from lost.__cause__
     log.warning("the hub does not answer, so the files of %s come from its cache", target)
@@ -180,4 +181,7 @@ def _hub(what: str) -> Iterator[Any]:
             raise UnknownModel(
                 f"the hub does not offer {what}: {reason}; check its name and revision; a private or gated model needs `hf auth login`"
             ) from exc
-        raise PeerLost(f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT}") from exc
+        raise PeerLost(
+            f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT}, or build the model on a host that has one,"
+            " and give its folder to `drlctl models add`"
+        ) from exc

@@ -47,8 +47,9 @@ class FakeHub:
             write_atomically(path, self.files[file])
         return str(path)
 
-    def snapshot_download(self, repository: str, revision: str | None, local_files_only: bool) -> str:
+    def snapshot_download(self, repository: str, revision: str | None, local_files_only: bool, allow_patterns: list[str]) -> str:
         assert local_files_only
+        assert set(allow_patterns) <= {"config.json", "preprocessor_config.json"}, "the real one refuses a cache that lacks one of them"
         return str((self.folder / f"sha-of-{revision}").resolve(strict=True))
 
 
