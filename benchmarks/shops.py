@@ -180,7 +180,7 @@ def open_shops(hosts: Hosts, stack: ExitStack) -> dict[str, subprocess.Popen[byt
     return {shop: hosts.start(host, *command("drlctl join TOKEN", TOKEN=token, NAME=shop), home=shop) for shop, host in SHOPS.items()}
 
 
-def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till]) -> Seen:
+def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till], fit_options: Sequence[str]) -> Seen:
     def wait_for(what: str, pattern: str) -> None:
         until(what, lambda: fit.poll() is not None or re.search(pattern, hosts.log("edge")), LIMIT_S)
         if fit.returncode:
@@ -197,7 +197,7 @@ def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till]) -> Seen:
     for till in tills.values():
         till.start()
         stack.callback(till.stop)
-    fit = hosts.start("edge", *command("drlctl fit"))
+    fit = hosts.start("edge", *command("drlctl fit"), *fit_options)
     wait_for("a round is done", r"round \d+ of")
     killed_s = time.monotonic()
     kill(nodes[KILLED])
@@ -276,6 +276,7 @@ def main() -> None:
     parser.add_argument("photos", type=Path)
     parser.add_argument("--per-product", type=int, help="train on at most so many pictures of each product")
     parser.add_argument("--deadline-s", type=float, help="of the requests, for a busy host [default: the device's, 2 s]")
+    parser.add_argument("--no-trial", action="store_true", help="release without the trial, which takes seven minutes")
     given = parser.parse_args()
     if "DRLCTL_IS_DEVICE" not in os.environ:  # the namespaces do not reach the hub, so they use this host's cache of it
         snapshot_download(command("drlctl models add")[2].removeprefix("hf://"), allow_patterns=["*.json", "*.safetensors"])
@@ -293,7 +294,7 @@ def main() -> None:
         for host in list(SHOPS.values())[1:]:
             network.add_device(host, UPLINK_MBIT)
         tills = {shop: Till(network, shop, pictures[number :: len(SHOPS)], query) for number, shop in enumerate(SHOPS)}
-        seen = story(Hosts(network, work), stack, tills)
+        seen = story(Hosts(network, work), stack, tills, ["--no-trial"] if given.no_trial else [])
     print(f"the host's load is {os.getloadavg()[2]:.1f} on {os.cpu_count()} cores")
     statements = about_requests(seen) | about_the_job(seen, work, num_classes)
     for statement, is_true in statements.items():

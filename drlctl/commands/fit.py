@@ -102,6 +102,7 @@ def command(
     release: Annotated[
         bool, typer.Option("--release", help="Roll that version out to the site if it is better on the held-back data.")
     ] = False,
+    trial: Annotated[bool, typer.Option("--trial/--no-trial", help="With --release: try it on a quarter of the requests first.")] = True,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
     running: Annotated[bool, typer.Option("--running", help="Train on the system that `drlctl up` runs, beside its requests.")] = False,
     state: StateOption = None,
@@ -162,16 +163,16 @@ def command(
     if release and trained is None:
         raise typer.BadParameter("this run has trained no model", param_hint="--release")
     if release and trained is not None:
-        _release(site or site_dir(), *trained)
+        _release(site or site_dir(), *trained, trial=trial)
 
 
-def _release(site: Path, version: TrainedVersion, built: NewVersion) -> None:
+def _release(site: Path, version: TrainedVersion, built: NewVersion, *, trial: bool) -> None:
     """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
     from drlctl.runtime.models.registry import register
     from drlctl.runtime.models.spec.zoo import ZOO
     from drlctl.workflows.releasing import follow, release_trained
 
-    release, order = release_trained(site, version)
+    release, order = release_trained(site, version, "trial" if trial else "direct")
     note(f"release {release.number}: {release.label}")
     end = follow(site, order, note)
     if end.result == "withdrawn":

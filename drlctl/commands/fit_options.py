@@ -52,7 +52,7 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 
 NOT_WHERE_IT_RUNS = frozenset({"clients", "out", "name"})
 """Options that the running system has settled already."""
-AFTER_THE_JOB = frozenset({"build", "release", "site"})
+AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
 """Options that a finished run takes too."""
 ON_MACHINES = frozenset({"address", "site", "client"})
 """Options that choose running nodes with their own data."""
@@ -163,6 +163,8 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
         refuse_beside("--running", "the running system has one client, and no run folder is written", settled)
     elif "state" in given:
         raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
+    if "trial" in given and "release" not in given:
+        raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--trial/--no-trial")
     if "epochs" in given:
         refuse_beside("--epochs", "a round has epochs or tau steps", _spelt({"tau"}.intersection(given)))
     if "address" in given:

@@ -52,8 +52,8 @@ def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = 
     return generalist_bundle(model_dirs[0]) if model_dirs and decided.model in removed else None
 
 
-def release_trained(site: Path, version: TrainedVersion) -> tuple[Release, Order]:
-    """Order the rollout of a trained version, with a trial.
+def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> tuple[Release, Order]:
+    """Order the rollout of a trained version.
 
     Raises InvalidRelease unless it is better than the version that the site serves, and like `publish`.
     """
@@ -67,7 +67,7 @@ def release_trained(site: Path, version: TrainedVersion) -> tuple[Release, Order
             f" `drlctl release {version.folder}` releases it all the same"
         )
     folders = [Path(version.folder)]
-    return publish(site, folders, policy_for(site, folders))
+    return publish(site, folders, policy_for(site, folders), way)
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
