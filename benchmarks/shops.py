@@ -1,6 +1,6 @@
 """Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of docs/how-to/train-a-network.md.
 
-    python -m benchmarks.shops PHOTOS
+    python -m benchmarks.shops PHOTOS [--per-product 8] [--no-trial]
 
 PHOTOS has the folders train, val and test, each with a subfolder of JPEG files for each product.  Two of the three shops sell a product,
 and each has half of its pictures in `train`.  The edge has some of `val`, to quantise the model.  Requests are pictures of `test`.
@@ -249,7 +249,7 @@ def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
             f"{shop} has sent {job.sent_bytes / 1e6:.2f} MB in {job.at_s:.0f} s: updates {updates / 1e6:.2f},"
             f" requests {job.request_bytes / 1e6:.2f}, heartbeats and reports {reports / 1e6:.2f}"
         )
-        statement = f"{shop} has sent {unexplained / 1e6:.2f} MB more than that, little beside its {own / 1e6:.2f} MB of pictures"
+        statement = f"little of {shop}'s traffic is unexplained: {unexplained / 1e6:.2f} MB, and its pictures have {own / 1e6:.2f} MB"
         statements[statement] = unexplained < UNEXPLAINED_SHARE * own
     holders = holders_of_pictures(work)
     statements[f"only their shop has files with training pictures: {holders}"] = holders == {shop: {shop} for shop in SHOPS}

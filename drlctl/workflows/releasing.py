@@ -15,7 +15,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
-from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, publish
+from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, Way, publish
 from drlctl.workflows.generalist import generalist_bundle
 
 LOOK_S = 0.1

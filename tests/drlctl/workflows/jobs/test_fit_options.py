@@ -30,6 +30,7 @@ data = { num_clients = 2, partition = "iid" }
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
         (("--running", "--set=topology.num_edges=2"), "leave out topology.num_edges"),
         (("--state", "x.json"), "only with --running"),
+        (("--no-trial",), "only with --release"),
     ],
 )
 def test_an_option_without_effect_is_refused(run_here: RunHere, tmp_path: Path, options: tuple[str, ...], message: str) -> None:
