@@ -182,6 +182,6 @@ def _hub(what: str) -> Iterator[Any]:
                 f"the hub does not offer {what}: {reason}; check its name and revision; a private or gated model needs `hf auth login`"
             ) from exc
         raise PeerLost(
-            f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT}, or build the model on a host that has one,"
-            " and give its folder to `drlctl models add`"
+            f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT}, or build the model on a host that has"
+            " one, and give its folder to `drlctl models add`"
         ) from exc
