@@ -205,7 +205,9 @@ def _check_deadline(scenario: Scenario, profile: Profile) -> None:
     whole = {(exit, cuts) for exit, end in ends for cuts in ((end, end), (0, end), (0, 0))}  # on one tier: few, and mostly enough
     deadline_s = scenario.workload.deadline_s
     try:
-        fastest_s = _fastest_s(build_cost_model(profile, scenario, [each for each in valid if (each.exit, each.cuts) in whole]), scenario)
+        fastest_s = _fastest_s(
+            build_cost_model(profile, scenario, [each for each in valid if (each.exit, each.cuts) in whole] or valid), scenario
+        )
     except InvalidDecision as exc:
         raise InvalidProfile(f"scenario {scenario.name!r}: {exc}; {_again(scenario, profile)}") from exc
     if fastest_s > deadline_s:

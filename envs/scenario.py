@@ -153,6 +153,15 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                     "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges and routing"
                 )
 
+    def check_usual_nodes(self, work: str) -> None:
+        """Raise InvalidConfig if the scenario names nodes, which `work` would ignore."""
+        if self.topology.has_named_nodes:
+            names = ", ".join((*self.topology.devices, *self.topology.edges))
+            raise InvalidConfig(
+                f"{work} needs the usual machines of the tiers, but scenario {self.name!r} names {names};"
+                " use one without [topology.devices] and [topology.edges]"
+            )
+
     @property
     def num_devices(self) -> int:
         """Number of device nodes.  With [job] there is one for each client of the job, and the first receives the requests."""

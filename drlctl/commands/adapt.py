@@ -73,7 +73,9 @@ def command(
     learner: Learner | SiteLearner
     if bundle is not None and learning is not None:
         trained = load_bundle(bundle)
-        pair = ensure_pair(load_scenario(scenario or "congested", settings=settings), trained.manifest.cost_model.model, profile)
+        chosen = load_scenario(scenario or "congested", settings=settings)
+        chosen.check_usual_nodes("fitting the simulator to one device's requests")
+        pair = ensure_pair(chosen, trained.manifest.cost_model.model, profile)
         learner = Learner(pair, trained, learning, key or own_key(), n_timesteps)
     else:
         learner = SiteLearner(Path(scenario) if scenario else site_dir(), key, n_timesteps)

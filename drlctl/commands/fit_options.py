@@ -11,6 +11,7 @@ import typer
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
     from drlctl.runtime.messages import FitJob
+    from drlctl.runtime.topology import Topology
 
 ClientsOption = Annotated[
     int | None, typer.Option(min=1, help="Number of clients, each a device with its own data [default: the scenario's].")
@@ -133,8 +134,26 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
         raise InvalidConfig(f"a job whose server is the edge needs one edge, got {num_edges}: set topology.num_edges to 1")
     if num_edges > job.data.num_clients:
         raise InvalidConfig(f"each edge needs a client, got {num_edges} edges and {job.data.num_clients} clients")
+    _check_named_nodes(scenario.topology, job.data.num_clients)
     _refuse_without_effect(settings, job)
     return scenario
+
+
+def _check_named_nodes(topology: Topology, num_clients: int) -> None:
+    """Raise InvalidConfig unless each named device is a client, and each edge is the home of one."""
+    from drlctl.runtime.errors import InvalidConfig
+
+    if not topology.devices:
+        return
+    if topology.num_devices != num_clients:
+        raise InvalidConfig(
+            f"the job has {num_clients} clients, but the scenario names {topology.num_devices} devices; set --clients to that"
+        )
+    homes = {topology.edges_of(name, index)[0] for index, name in enumerate(topology.names("device"))}
+    if unused := [edge for edge in topology.names("edge") if edge not in homes]:
+        raise InvalidConfig(
+            f"each edge needs a client, but {unused[0]} is no device's home edge; change the devices' `edges`, or remove it"
+        )
 
 
 def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:

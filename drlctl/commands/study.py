@@ -65,6 +65,7 @@ def techniques(
     from drlctl.workflows.studies.techniques import run_techniques
 
     chosen = load_scenario(scenario, settings=settings)
+    chosen.check_usual_nodes("the study of techniques")
     with ProgressLine() as progress:
         folder, effects = run_techniques(
             scenario_of(chosen, model or chosen.model, progress),
@@ -106,6 +107,7 @@ def levels(
 
     options = as_settings(clients=clients, rounds=rounds, data=data)
     chosen = load_scenario(scenario, settings=[*options, *(settings or ()), "topology.num_edges=1"])
+    chosen.check_usual_nodes("the study of levels")
     require("train")
     from drlctl.runtime.training.export import with_fitting_network
     from drlctl.workflows.studies.levels import run_levels
@@ -191,6 +193,7 @@ def video(
             raise InvalidDataset("no frames: give a folder with the pictures of one fixed camera, or a video, or set DRLCTL_DATA")
         frames = str(data / FRAMES)
     chosen = load_scenario(scenario, settings=settings)
+    chosen.check_usual_nodes("the study of a video")
     with ProgressLine() as progress:
         folder = run_video(frames, chosen, policy, tier=tier, seed=seed, root=out, run_name=name, progress=progress)
     show_run(folder, wide=wide, as_json=as_json)

@@ -107,12 +107,14 @@ def published_system(
         if (job := live_job(scenario, nodes)) is not None:
             progress("nodes load torch and data for the job beside the requests", 0.0)
             stack.enter_context(job).begin(0, tau)
+        device = scenario.topology.names("device")[0]
         state = RunningState(
             scenario=scenario.name,
             model=scenario.model,
             pid=os.getpid(),
             started_at_s=start_s(os.getpid()),
             addresses=dict(nodes.addresses),
+            chain=(device, nodes.upstreams[device], "cloud"),
             controller=controller,
             deadline_s=scenario.workload.deadline_s,
         )

@@ -30,8 +30,8 @@ class SystemHealth:
         return True
 
     def ready(self) -> bool:
-        """Whether the device runs."""
-        return self.system is not None and not self.system.nodes.has_ended("device")
+        """Whether the device of the clients runs."""
+        return self.system is not None and not self.system.nodes.has_ended(self.system.state.chain[0])
 
     def status(self) -> dict[str, object]:
         """The content of /status."""

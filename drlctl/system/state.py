@@ -14,6 +14,7 @@ import psutil
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
 from drlctl.runtime.files import private_temporary_dir, user_id, write_json
+from drlctl.runtime.messages import TIERS
 from drlctl.serving.site.folder import NODE_NAME, machine_dir, site_dir
 
 STATE_NAME = "running.json"
@@ -29,7 +30,9 @@ class RunningState(msgspec.Struct, frozen=True, kw_only=True):
     started_at_s: float
     """Start time of that process, from `start_s`.  A later process with the same pid has another one."""
     addresses: dict[str, str]
-    """Node -> its address; the first node of a tier has the name of the tier."""
+    """Node -> its address."""
+    chain: tuple[str, str, str] = TIERS
+    """Names of the device that clients use, of its home edge, and of the cloud."""
     controller: str = ""
     """Address of the controller; empty if the device decides by itself."""
     deadline_s: float = 0.0

@@ -295,9 +295,10 @@ def _locate(address: str, state: Path | None) -> tuple[str, float]:
     if address:
         return address, DEADLINE_S
     running = find_running(state_path(state))
-    if "device" not in running.addresses:
+    device = running.chain[0]
+    if device not in running.addresses:
         raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
-    return running.addresses["device"], running.deadline_s
+    return running.addresses[device], running.deadline_s
 
 
 def _close(connection: Multiplexer, pid: int) -> None:

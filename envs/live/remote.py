@@ -48,7 +48,8 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def on_running_nodes(scenario: Scenario) -> Scenario:
-    """The scenario of `as_guest`, without emulation."""
+    """The scenario of `as_guest`, without emulation.  Raises InvalidConfig if it names nodes."""
+    scenario.check_usual_nodes("a profile of running nodes")
     real = LinkConfig(emulated=False)
     topology = replace(without_emulation(scenario.topology), stretch=1.0).with_links(lambda *_: real)
     return as_guest(replace(scenario, topology=topology))
@@ -88,6 +89,8 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
         if missing := [tier for tier in needed if tier not in found]:
             raise InvalidInput(f"got addresses of {' and '.join(found)} only; add an --address for the {' and the '.join(missing)}")
         _check_reaches_cloud(reports["device"])
+        if profile is None and sum(edge.state == "in use" for edge in reports["device"].edges) > 1:
+            raise InvalidInput("a profile measures one edge, but the device uses several; start it with topology.routing = 'home' for that")
         model_dir = ensure_model(scenario.model)
         manifest = load_manifest(model_dir)
         check_versions(manifest, reports["device"])

@@ -118,14 +118,15 @@ def how_to_go_on(run: FitRun) -> str:
 
 
 def fit_on_running(job: FitJob, state: Path | None, progress: Progress) -> FitRun:
-    """Run a job on the system that `drlctl up` has started, with its device as the only client.
+    """Run a job on the system that `drlctl up` has started, with its first device as the only client.
 
     Raises InvalidConfig for a job that needs more clients, PeerLost if no system runs or it stops, RoundFailed if the job fails.
     """
     check_names(job)
     path = state_path(state)
     known = find_running(path)
-    above = {"device": "edge", "edge": "cloud", "cloud": ""}
+    device, edge, cloud = known.chain
+    above = {device: edge, edge: cloud, cloud: ""}
     one, start = completed(_with_one_client(job)) if job.model else (_with_one_client(job), ())
     check_stages(one)
     with FitSession(one, assign_roles(one, above, known.addresses), lambda _: read_state(path) != known, start=start) as session:

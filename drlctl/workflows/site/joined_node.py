@@ -40,6 +40,7 @@ SETTINGS = (
     "topology.idle_after_s",
     "topology.max_in_flight",
     "topology.peer_timeout_s",
+    "topology.routing",
     "topology.telemetry_period_s",
     "topology.radio",
     "topology.compute_power.",

@@ -23,6 +23,8 @@ class PaperMeasure(NamedTuple):
     more_is_better: bool
     compute: Callable[[Results, Results], float]
     """From the results of this row and those of the baseline."""
+    is_saturated: bool = False
+    """Whether all requests arrive at once for it."""
 
 
 def _mean(results: Results, column: str) -> float:
@@ -33,10 +35,17 @@ def _median(results: Results, column: str) -> float:
     return float(np.median(results.known(column)))
 
 
+def _throughput_per_s(results: Results, _: Results) -> float:
+    """Answers in a second after the first one, when the pipeline is full.  The latencies have a common beginning."""
+    answered_at_s = results.known("latency_s")
+    return (len(answered_at_s) - 1) / float(np.ptp(answered_at_s))
+
+
 MEASURES = {
     "speed_up": PaperMeasure("speed-up", "{:.2f}", True, lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s")),
     "latency_ms": PaperMeasure("latency", "{:.0f} ms", False, lambda own, _: 1e3 * _mean(own, "latency_s")),
     "median_latency_ms": PaperMeasure("median latency", "{:.0f} ms", False, lambda own, _: 1e3 * _median(own, "latency_s")),
+    "throughput_per_s": PaperMeasure("throughput", "{:.3f}/s", True, _throughput_per_s, is_saturated=True),
     "energy_joules": PaperMeasure("energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")),
     "median_energy_joules": PaperMeasure("median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")),
     "missed": PaperMeasure("missed deadlines", "{:.0f}", False, lambda own, _: float(own.known("miss").sum())),

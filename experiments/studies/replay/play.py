@@ -34,6 +34,8 @@ NUM_REQUESTS = 100
 NO_DEADLINE_S = 3600.0
 """Deadline in the simulator, so that every request gets its answer.  Policies see the paper's deadlines."""
 ROUNDING = 1e-9
+AT_ONCE = {"rate_per_s": 1e6, "burst_rate_per_s": 1e6, "calm_s": 1e-3, "burst_s": 1e-3}
+"""A workload whose requests arrive at once.  Its periods are short, because all arrivals of a period are drawn."""
 
 
 class PlayedRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,10 +99,18 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
     if baseline not in players:
         raise InvalidConfig(f"the first row of {experiment.name!r}, {baseline!r}, is the baseline: give it a decision or a policy")
     played = {name: stage.run(policy) for name, policy in players.items()}
+    saturated = played
+    if any(MEASURES[key].is_saturated for key in experiment.compare):
+        full = _Stage(folder, experiment, profile, is_saturated=True)
+        saturated = {name: full.run(policy) for name, policy in players.items()}
+
+    def figure(name: str, key: str) -> float:
+        runs = saturated if MEASURES[key].is_saturated else played
+        return MEASURES[key].compute(runs[name][0], runs[baseline][0])
 
     def row_of(name: str, published: dict[str, float], kind: str) -> PlayedRow:
-        results, decision = played.get(name, (None, ""))
-        simulated = {key: MEASURES[key].compute(results, played[baseline][0]) for key in experiment.compare if results is not None}
+        decision = played[name][1] if name in played else ""
+        simulated = {key: figure(name, key) for key in experiment.compare if name in played}
         return PlayedRow(name=name, published=published, simulated=simulated, decision=decision, kind=kind)
 
     rows = [row_of(row.name, row.published, "paper" if row.own else "other") for row in experiment.rows]
@@ -152,15 +162,19 @@ class _WithDeadlines:
 class _Stage:
     """The simulator of one experiment."""
 
-    def __init__(self, folder: Folder, experiment: Experiment, profile: Profile) -> None:
+    def __init__(self, folder: Folder, experiment: Experiment, profile: Profile, *, is_saturated: bool = False) -> None:
         self._folder = folder
         self._experiment = experiment
         settings = folder.settings(experiment)
+        if is_saturated:
+            settings = changed(settings, {"workload": AT_ONCE})
         workload = settings.get("workload", {})
         listed = experiment.deadlines_s if isinstance(experiment.deadlines_s, tuple) else tuple(folder.numbers(experiment.deadlines_s))
         self.deadlines_s = listed or ((workload["deadline_s"],) if "deadline_s" in workload else ())
         exits = {"techniques": {"early_exit": any(info.exit_taken for info in profile.variants.values())}}
         self._num_requests = workload.get("num_requests", len(listed) or NUM_REQUESTS)
+        if is_saturated and self._num_requests < 2:
+            raise InvalidConfig(f"{experiment.name!r}: a throughput needs two requests or more; raise workload.num_requests")
         self._num_episodes = 1 if "rate_per_s" in workload else self._num_requests
         """Without a load, every request has an episode of its own, so that none waits for another."""
         requests = {"num_requests": self._num_requests // self._num_episodes, "deadline_s": NO_DEADLINE_S}

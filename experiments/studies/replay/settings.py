@@ -131,9 +131,10 @@ class Folder(msgspec.Struct, frozen=True):
 
     def find(self, file: str) -> Path:
         """A table, in the folder of the replay or that of the user.  Raises InvalidTable with the address if it is in neither."""
-        for folder in (self.path, *([self.tables] if self.tables is not None else [])):
-            if (folder / file).exists():
-                return folder / file
+        of_user = (self.tables / file, self.tables / Path(file).name) if self.tables is not None else ()
+        for path in (self.path / file, *of_user):
+            if path.exists():
+                return path
         where = f"it is not in {self.tables}" if self.tables is not None else "pass their folder with --tables, or set DRLCTL_TABLES"
         raise InvalidTable(f"replay {self.name!r} needs the table {file}: {where}. The paper's tables are at {self.replay.tables_from}")
 

@@ -3,6 +3,7 @@
 Scission    Lockhart et al., "Scission: performance-driven and context-aware cloud-edge distribution of deep neural networks", UCC 2020
 PORTEND     Ebrahimi et al., "PORTEND: a joint performance model for partitioned early-exiting DNNs", ICPADS 2023
 DynaSplit   "DynaSplit: a hardware-software co-design framework for energy-aware inference on edge", arXiv 2410.23881
+SplitRL     Shrestha, "Learning optimal split points", github.com/riwaj666/SplitRL_V1, with the measurements of arXiv 2601.08025
 """
 
 from __future__ import annotations
@@ -74,6 +75,28 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
         if cut < last:
             rest = replace(kind, tier="edge", start=cut, stop=last, num_bytes=None, exit=answers)
             measured.append(replace(rest, seconds=server[0], joules=server[1]))
+    return measured
+
+
+# ---------------------------------------------------------------- SplitRL
+
+_SPLITRL_BYTES_PER_S = 1e8
+"""The table has times of transfers, and no sizes.  A cut gets the size that takes its time at this rate, about that of the testbed."""
+_SPLITRL_INPUT_BYTES = 8 * 3 * 224 * 224 * 4
+"""A batch of eight pictures.  No row sends it."""
+
+
+def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+    """Each row is a whole request: the first machine (here the device) runs the blocks up to the split point, and the edge the rest."""
+    rows = of_model(rows, "{Model name}", config)
+    last = 1 + max(int(row.number("Split point")) for row in rows)
+    measured = [input_of(rows[0], _SPLITRL_INPUT_BYTES)]
+    for row in rows:
+        cut = int(row.number("Split point"))
+        first = BlockMeasurement(place=row.place, tier="device", start=0, stop=cut, together=True)
+        sent_bytes = row.number("Network Transfer Time (s)") * _SPLITRL_BYTES_PER_S
+        measured.append(replace(first, seconds=row.number("Partition 1 exec time (s)"), num_bytes=sent_bytes))
+        measured.append(replace(first, tier="edge", start=cut, stop=last, seconds=row.number("Partition 2 exec time (s)")))
     return measured
 
 
@@ -165,5 +188,6 @@ _FORMS = (
     (_read_scission, {"tier", "machine", "model", "block_index", "latency_s", "output_bytes"}),
     (_read_portend, {"instance", "model", "partition_start", "partition_end", "latency_1"}),
     (_read_dynasplit, {"cpu-freq", "layer", "edge-accelerator", "server-accelerator", "avg latency edge (ms)"}),
+    (_read_splitrl, {"Model name", "Split point", "Partition 1 exec time (s)"}),
 )
 """The reader of each published form, and the columns by which the form is recognised."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.experiments.studies.replay.play import PlayedExperiment, play
 from drlctl.experiments.studies.replay.report import grid, verdicts
-from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
+from drlctl.experiments.studies.replay.settings import DecisionConfig, RowConfig, load_replay, shipped_replays
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 
 TABLE = """\
@@ -106,3 +107,15 @@ def test_requests_that_meet_have_to_wait(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", shipped_replays())
 def test_shipped_replays_are_valid(name: str) -> None:
     assert load_replay(name).replay.assumptions
+
+
+@pytest.mark.parametrize(("cut", "slowest_s", "latency_s"), [(1, 0.5, 0.8), (2, 0.4, 0.9), (3, 0.6, 0.75)], ids=["edge", "link", "device"])
+def test_the_slowest_part_of_a_pipeline_sets_its_throughput(tmp_path: Path, cut: int, slowest_s: float, latency_s: float) -> None:
+    """With the shipped settings of SplitRL, and a table of its form."""
+    head = "Model name,Split point,Partition 1 exec time (s),Partition 2 exec time (s),Network Transfer Time (s)"
+    (tmp_path / "lookup_table_1_pi_to_pi.csv").write_text(f"{head}\nAlexNet,1,.1,.5,.2\nAlexNet,2,.2,.3,.4\nAlexNet,3,.6,.1,.05\n", "utf-8")
+    folder = load_replay("splitrl", tmp_path)
+    row = RowConfig(name="one", own=True, decision=DecisionConfig(cuts=(cut, 4)))
+    experiment = replace(folder.replay.experiments[0], rows=(row,), policies=(), scenario={"workload": {"num_requests": 5}})
+    expected = {"throughput_per_s": 1 / slowest_s, "latency_ms": 1e3 * latency_s}
+    assert play(folder, experiment, HEURISTICS).rows[0].simulated == pytest.approx(expected, rel=0.002)
