@@ -1,16 +1,19 @@
 """Benchmark of rules and learned policies for many devices that share servers.  SIMULATED.
 
-    python -m benchmarks.fleets [--devices 16 --devices 64] [--train] [--traces KNOWN OTHERS]
+    python -m benchmarks.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4] [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
+    python -m benchmarks.fleets --routings          compare the rules that choose a route, each with the generalist
 
-The other devices take the place of the scenario's background load.  With --traces, which have lines with the direction `up`, rules are
-tuned and policies are trained on the first file, and all are judged on the second.
+There is a row for each combination.  In a fleet, the other devices take the place of the scenario's background load.  With --traces,
+which have lines with the direction `up`, rules are tuned and policies are trained on the first file, and all are judged on the second.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import tempfile
 import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -24,15 +27,32 @@ from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
-from drlctl.envs.scenario import FleetFactors, Scenario, load_scenario
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import FleetFactors, Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.results.difference import difference
 from drlctl.experiments.results.metrics import worst_device_cost
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.tables.config import load_tables
+from drlctl.runtime.routes import ROUTINGS
+from drlctl.runtime.topology import EdgeGroup
 from drlctl.runtime.transport.link_rates import TraceRate
 
-TUNED = "tuned queue price"
+UNEQUAL = {"rack": EdgeGroup(cores=2), "desktop": EdgeGroup(), "box": EdgeGroup(time_factor=2.0), "board": EdgeGroup(time_factor=5.0)}
+"""Together they can do 3.7 times as much as the usual edge."""
+
+
+def fleet(base: Scenario, num_devices: int, num_edges: int, load: float) -> Scenario:
+    workload = base.workload
+    return replace(
+        base,
+        topology=replace(base.topology, num_devices=num_devices, edges=dict(list(UNEQUAL.items())[:num_edges]) if num_edges > 1 else {}),
+        workload=replace(workload, rate_per_s=load * workload.rate_per_s, burst_rate_per_s=load * workload.burst_rate_per_s),
+        background=base.background if num_devices == 1 else BackgroundConfig(variant=base.background.variant),
+    )
 
 
 def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
@@ -42,45 +62,65 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
     return replace(scenario, topology=replace(scenario.topology, uplink=uplink))
 
 
-def compare(name: str, num_devices: int, given: argparse.Namespace) -> None:
-    fleet = load_scenario(name, settings=[f"topology.num_devices={num_devices}", f"topology.num_edges={given.edges}"])
-    scenario, profile = resolve(replace(fleet, background=BackgroundConfig()), None)
-    began_at_s = time.process_time()
-    known = with_queue_factors(on_traces(scenario, given.traces[0]), profile)
+def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> dict[str, Sequence[Policy]]:
+    """The tuned rule first."""
+    known = with_queue_factors(scenario, profile)
     model = catalogued(known, profile)
-    policies: dict[str, Policy] = {
-        "greedy": Greedy(model),
-        "queue price without contention": QueuePrice(replace(untuned(model), fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0))),
-        "queue price": QueuePrice(untuned(model)),
-        "generalist": Generalist(model),
-        TUNED: QueuePrice(model),
+    policies: dict[str, Sequence[Policy]] = {
+        "tuned queue price": [QueuePrice(model)],
+        "greedy": [Greedy(model)],
+        "no contention": [QueuePrice(replace(untuned(model), fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)))],
+        "generalist": [Generalist(model)],
     }
-    if given.train:
+    if num_trainings:
         with tempfile.TemporaryDirectory() as folder:
-            policies["learned"] = BundlePolicy(train(known, profile, out_dir=Path(folder)).bundle)
-    preparing_s = time.process_time() - began_at_s
+            trained = (train(known, profile, out_dir=Path(folder) / str(seed), seed=seed) for seed in range(num_trainings))
+            policies["learned"] = [BundlePolicy(each.bundle) for each in trained]
+    return policies
+
+
+def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
+    """The cells of one row."""
+    scenario, profile = world
     judged = for_evaluation(on_traces(scenario, given.traces[1]))
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.episodes_like(200)))
-    results = simulate(judged, profile, {label: [policy] for label, policy in policies.items()}, seeds, policies[TUNED]).results
-    print(f"\n{name}, {num_devices} devices, {len(seeds)} episodes; tuning and training took {preparing_s:.0f} s of a core")
-    print("| policy | cost | against the tuned rule | 95 % interval | worst device |\n|---|---|---|---|---|")
-    for label, arm in results.items():
-        found = difference(arm, results[TUNED]) if label != TUNED else None
-        against = f"{found.text} | {found.interval}" if found is not None else " | "
-        print(f"| {label} | {arm.mean('cost'):.3f} | {against} | {worst_device_cost(arm) or arm.mean('cost'):.3f} |", flush=True)
+    began_at_s = time.process_time()
+    if given.routings:
+        policy = Generalist(catalogued(scenario, profile))
+        routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
+        results = {rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()}
+        extra = {}
+    else:
+        policies = policies_for(on_traces(scenario, given.traces[0]), profile, given.trainings)
+        extra = {"preparing, s of a core": f"{time.process_time() - began_at_s:.0f}"}
+        results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
+    (name, reference), *others = results.items()
+    cells = {"episodes": str(len(seeds)), name: f"{reference.mean('cost'):.3f}"}
+    cells["its worst device"] = f"{worst_device_cost(reference) or reference.mean('cost'):.3f}"
+    for label, arm in others:
+        found = difference(arm, reference)
+        cells[label] = f"{found.text} ({found.interval})" if found is not None else ""
+    return cells | extra
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenario", nargs="?", default="grocery")
-    parser.add_argument("--devices", type=int, action="append", help="may be repeated; by default 16 and 64")
-    parser.add_argument("--edges", type=int, default=1)
+    parser.add_argument("--devices", type=int, nargs="+", default=[16, 64])
+    parser.add_argument("--edges", type=int, nargs="+", choices=range(1, 5), help="unequal ones; by default 1, or 4 with --routings")
+    parser.add_argument("--loads", type=float, nargs="+", default=[1.0], help="factors on the rate of requests")
     parser.add_argument("--episodes", type=int, help="by default 200 over the root of the number of devices")
-    parser.add_argument("--train", action="store_true", help="also train a policy, as `drlctl train` does")
+    parser.add_argument("--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does")
+    parser.add_argument("--routings", action="store_true")
     parser.add_argument("--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS"))
+    parser.add_argument("--table", nargs=2, metavar=("FILE", "MODEL"), help="a measured table in place of the scenario's profile")
     given = parser.parse_args()
-    for num_devices in given.devices or (16, 64):
-        compare(given.scenario, num_devices, given)
+    base, profile = resolve(given.scenario, given.table and profile_from_tables(load_tables(Path(given.table[0]), given.table[1])))
+    for number, row in enumerate(itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)):
+        cells = compare(Pair(fleet(base, *row), profile), given)
+        if not number:
+            print(f"| devices | edges | load | {' | '.join(cells)} |\n" + "|---" * (3 + len(cells)) + "|")
+        print(f"| {' | '.join((*(f'{value:g}' for value in row), *cells.values()))} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,98 @@
+"""Live benchmark of the rules that choose a route, while one edge is killed and another joins.  Machines and links are EMULATED.
+
+    python -m benchmarks.routes examples/warehouse.toml [--kill desktop] [--profile FILE] [--set KEY=VALUE ...]
+
+The edge is killed after a third of each episode.  After half, an equal one starts, whose address the devices have from the beginning.
+The simulator runs the same episodes without a failure.  The generalist decides everything but the route.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import signal
+import threading
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.live.system import LiveSystem
+from drlctl.envs.make import resolve
+from drlctl.envs.objective import cost
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.workload import mean_rate_per_s
+from drlctl.experiments.running.rollout import run_episode, run_on_all_devices
+from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.messages import Outcome
+from drlctl.runtime.models.build import ensure_models
+from drlctl.runtime.node.launch import launch_nodes
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.routes import ROUTINGS
+
+SPARE = "spare"
+
+
+def live_episode(scenario: Scenario, profile: Profile, killed: str, seed: int) -> list[Outcome]:
+    topology = scenario.topology
+    with_spare = replace(topology, edges={**topology.edges, SPARE: replace(topology.edges[killed], count=1)}, num_edges=1)
+    folders = ensure_models(scenario.models)
+    manifest = load_manifest(folders[0])
+    examples = load_sample(folders[0], "test")
+    duration_s = scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
+    with launch_nodes(with_spare, *folders, num_devices=topology.num_devices) as nodes, contextlib.ExitStack() as stack:
+        nodes.processes[SPARE].stop()
+        systems = [
+            stack.enter_context(LiveSystem(scenario, nodes.addresses[name], "", manifest, examples, profile=profile, index=index))
+            for index, name in enumerate(topology.names("device"))
+        ]
+        systems[0].other_devices = tuple(systems[1:])
+        kill = threading.Timer(duration_s / 3, nodes.processes[killed].signal, [signal.SIGKILL])
+        for timer in (kill, threading.Timer(duration_s / 2, nodes.restart, [SPARE])):
+            timer.start()
+            stack.callback(timer.join)
+        policy = Generalist(catalogued(scenario, profile))
+        return list(run_on_all_devices(systems[0], policy, seed, num_requests=scenario.num_requests).outcomes)
+
+
+def figures(scenario: Scenario, outcomes: Sequence[Outcome]) -> tuple[float, float]:
+    """The mean cost, and the share of the requests that are answered in time."""
+    in_time = [outcome.status == "ok" and outcome.latency_s <= outcome.deadline_s for outcome in outcomes]
+    return float(np.mean([cost(scenario.objective, outcome) for outcome in outcomes])), float(np.mean(in_time))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("scenario", help="one that names its edges")
+    parser.add_argument("--profile", type=Path)
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
+    parser.add_argument("--kill", help="the edge to kill; by default the first")
+    parser.add_argument("--routing", action="append", choices=ROUTINGS, help="by default price, round-robin and least-outstanding")
+    parser.add_argument("--seeds", type=int, default=1, help="number of episodes")
+    given = parser.parse_args()
+    base, profile = resolve(load_scenario(given.scenario, settings=given.set), given.profile)
+    seeds = range(1001, 1001 + given.seeds)
+    print("| rule | requests | in time | live cost | simulated cost | requests by route | answers by variant |\n" + "|---" * 7 + "|")
+    for routing in given.routing or ("price", "round-robin", "least-outstanding"):
+        scenario = replace(base, topology=replace(base.topology, routing=routing))
+        killed = given.kill or next(iter(scenario.topology.edges))
+        live = [outcome for seed in seeds for outcome in live_episode(scenario, profile, killed, seed)]
+        system = EventSystem(scenario, profile, split="test")
+        simulated = [outcome for seed in seeds for outcome in run_episode(system, Generalist(catalogued(scenario, profile)), seed).outcomes]
+        live_cost, in_time = figures(scenario, live)
+        simulated_cost, _ = figures(scenario, simulated)
+        routes = Counter(outcome.route or "device" for outcome in live)
+        variants = Counter(outcome.decision.variant for outcome in live if outcome.decision is not None)
+        counts = [", ".join(f"{name} {number}" for name, number in each.most_common()) for each in (routes, variants)]
+        against = f"{simulated_cost:.3f} ({simulated_cost / live_cost - 1:+.1%})"
+        print(f"| {routing} | {len(live)} | {in_time:.1%} | {live_cost:.3f} | {against} | {' | '.join(counts)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
