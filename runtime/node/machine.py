@@ -84,7 +84,7 @@ class NodeMachine:
         """Peak resident set size at the latest Tick."""
         self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
         self._providers: dict[str, tuple[str, ...]] = {}
-        self._episodes = EpisodeStarts(peers, downstream)
+        self.episodes = EpisodeStarts(peers, downstream)
         self._notes = StateNotes()
         self._other_versions = OtherVersions(identity.name)
 
@@ -145,7 +145,7 @@ class NodeMachine:
             case StartEpisode():
                 return self.start_episode(self.clients.find(event.peer, message.client), message, event.at_s)[0]
             case messages.ResumeEpisode():
-                return self._episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
+                return self.episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
             case messages.Measure():
                 return self.measurements.ask(self.clients.asking(event.peer, 0, event.at_s), message, event.at_s)
             case _ if isinstance(message, DistributionMessage):
@@ -204,7 +204,7 @@ class NodeMachine:
         peer.connection.heard(event.at_s)
         match message:
             case messages.Pong():
-                return [*self._episodes.answer()] if peer.on_pong(message, event.at_s) else []
+                return [*self.episodes.answer()] if peer.on_pong(message, event.at_s) else []
             case messages.Ack():
                 peer.on_ack(message, event.at_s)
             case messages.Result():
@@ -214,8 +214,8 @@ class NodeMachine:
             case messages.Leaving():
                 peer.connection.on_leaving()
             case messages.EpisodeStarted():
-                self._episodes.started(peer.name, message)
-                return [*self._episodes.answer()]
+                self.episodes.started(peer.name, message)
+                return [*self.episodes.answer()]
             case _ if peer is self.peers.above and isinstance(message, DistributionMessage):
                 return [*self.distribution.on_message(event, message)]
             case _ if peer is self.peers.above and isinstance(message, TrainingMessage):
@@ -240,8 +240,8 @@ class NodeMachine:
         if peer is self.peers.above:
             out += self.training.on_upstream_lost(at_s)
         else:
-            self._episodes.lost(peer.name)
-            out += self._episodes.answer()
+            self.episodes.lost(peer.name)
+            out += self.episodes.answer()
         for task in list(peer.held.values()):
             peer.abandon(task.request_id)
             out.append(Lost(task, f"the {self.identity.tier} lost the node above it"))
@@ -369,7 +369,7 @@ class NodeMachine:
             self.scheduler.reset()
             self.cache.forget()
             out += self.pipeline.unload()
-        return [*out, *self._episodes.begin(client, start, at_s), *self._episodes.answer()], is_reset
+        return [*out, *self.episodes.begin(client, start, at_s), *self.episodes.answer()], is_reset
 
     def may_stop(self, at_s: float) -> bool:
         """Whether, after a Stop, all accepted requests have ended, and no node below may still send one."""

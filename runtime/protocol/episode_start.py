@@ -17,7 +17,8 @@ from drlctl.runtime.protocol.peers.table import Peers
 @dataclass(slots=True)
 class _Start:
     client: KnownClient
-    seed: int
+    message: StartEpisode
+    """As it is passed on."""
     awaited: set[bytes]
     """Nodes that have not started the episode yet."""
 
@@ -38,11 +39,11 @@ class EpisodeStarts:
         """
         client.epoch_s = at_s + start.starts_in_s
         connections = self._onward(client)
-        is_measured = any(other.seed == start.seed for number, other in self._starts.items() if number != client.number)
-        self._starts[client.number] = _Start(client, start.seed, {connection.name for connection in connections})
+        is_measured = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
+        passed_on = msgspec.structs.replace(start, client=client.number)
+        self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
         if not start.is_guest:
             self._down.forget_jobs()
-        passed_on = msgspec.structs.replace(start, client=client.number)
         out: list[Instruction] = [_restart_links(client, start.seed, connections)]
         for connection in connections:
             if is_measured and not connection.estimate.is_current:
@@ -70,8 +71,18 @@ class EpisodeStarts:
     def started(self, node: bytes, message: EpisodeStarted) -> None:
         """The node and all nodes above it have started the episode."""
         start = self._starts.get(message.client)
-        if start is not None and start.seed == message.seed:
+        if start is not None and start.message.seed == message.seed:
             start.awaited.discard(node)
+
+    def change_edge(self, former: bytes, at_s: float) -> list[Instruction]:
+        """A device has another node above, or its first. That one starts the episodes in place of the former."""
+        up = self._peers.up
+        assert up is not None, "a device with edges has a connection"
+        out: list[Instruction] = []
+        for start in self._starts.values():
+            start.awaited = start.awaited - {former} | {up.name}
+            out.append(up.control(msgspec.structs.replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
+        return out
 
     def lost(self, node: bytes) -> None:
         """The node is unreachable: stop waiting for it."""
@@ -88,7 +99,7 @@ class EpisodeStarts:
         for start in ready:
             del self._starts[start.client.number]
         return [
-            Send(target="down", peer=start.client.peer, message=EpisodeStarted(seed=start.seed, client=start.client.peer_number))
+            Send(target="down", peer=start.client.peer, message=EpisodeStarted(seed=start.message.seed, client=start.client.peer_number))
             for start in ready
         ]
 

@@ -347,7 +347,7 @@ class DeviceMachine:
         if after.name:
             self.node.counters["edge_changes"] += bool(before.name)
         self.observer.trends = Trends()
-        return [*out, *self.node.training.on_upstream_lost(event.at_s)]
+        return [*out, *self.node.training.on_upstream_lost(event.at_s), *self.node.episodes.change_edge(before.name, event.at_s)]
 
     def _on_start_episode(self, event: Received, start: StartEpisode) -> Effects:
         client = self.node.clients.find(event.peer, start.client)

@@ -8,7 +8,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from drlctl.runtime.messages import Offer, Redirect
+from drlctl.runtime.messages import EpisodeStarted, Offer, Redirect, StartEpisode
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
@@ -278,3 +278,15 @@ def test_a_decision_may_name_its_route() -> None:
     assert [(outcome.status, outcome.route) for outcome in ended] == [("ok", B)] * 4 + [("peer_lost", "")]
     assert "no route 'nowhere'" in ended[4].message
     assert (network.results(EDGE), network.results(OTHER)) == (0, 4)
+
+
+def test_an_episode_starts_although_the_home_edge_has_just_gone() -> None:
+    network = Edges(0, routing="price")
+    network.wait(1)
+    network.cut.add(frozenset({DEVICE, EDGE}))
+    answers = []
+    send = network.send
+    network.send = lambda sender, one: answers.append(one.message) if one.peer == b"evaluation" else send(sender, one)
+    network.processes[DEVICE].receive("down", b"evaluation", StartEpisode(seed=7, starts_in_s=0.1))
+    network.wait(4)
+    assert answers == [EpisodeStarted(seed=7)]
