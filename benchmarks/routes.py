@@ -78,7 +78,9 @@ def main() -> None:
     given = parser.parse_args()
     base, profile = resolve(load_scenario(given.scenario, settings=given.set), given.profile)
     seeds = range(1001, 1001 + given.seeds)
-    print("| rule | requests | in time | live cost | simulated cost | requests by route | answers by variant and exit |\n" + "|---" * 7 + "|")
+    print(
+        "| rule | requests | in time | live cost | simulated cost | requests by route | answers by variant and exit |\n" + "|---" * 7 + "|"
+    )
     for routing in given.routing or ("price", "round-robin", "least-outstanding"):
         scenario = replace(base, topology=replace(base.topology, routing=routing))
         killed = given.kill or next(iter(scenario.topology.edges))
@@ -88,7 +90,9 @@ def main() -> None:
         live_cost, in_time = figures(scenario, live)
         simulated_cost, _ = figures(scenario, simulated)
         routes = Counter(outcome.route or "device" for outcome in live)
-        variants = Counter(f"{outcome.decision.variant} x{outcome.exit}" for outcome in live if outcome.decision and outcome.exit is not None)
+        variants = Counter(
+            f"{outcome.decision.variant} x{outcome.exit}" for outcome in live if outcome.decision and outcome.exit is not None
+        )
         counts = [", ".join(f"{name} {number}" for name, number in each.most_common()) for each in (routes, variants)]
         against = f"{simulated_cost:.3f} ({simulated_cost / live_cost - 1:+.1%})"
         print(f"| {routing} | {len(live)} | {in_time:.1%} | {live_cost:.3f} | {against} | {' | '.join(counts)} |", flush=True)

@@ -9,6 +9,9 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
 which `queue-price-tuned` uses.
 
+If a device gets far more requests than it could compute, most of them go elsewhere whatever this one does.  Without tuning, the
+fastest decision on the device then becomes free, and the others pay only for what they take beyond it.
+
 If devices share servers, it also adds the price of the time that the others lose (envs/cost/fleet_price.py).
 
 Source: the increase of a queue's value function by one more job, as in Hyytia, Penttinen, Aalto, "Size- and state-aware dispatching
@@ -38,4 +41,4 @@ class QueuePrice(Rule):
 
 def untuned(cost_model: CostModel) -> CostModel:
     """The cost model with the usual factors."""
-    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
+    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None, relieves_overload=True)

@@ -41,6 +41,7 @@ REFITTED = (
     "shortest_gap_s",
     "queue_factors",
     "fleet_factors",
+    "relieves_overload",
 )
 """The fields of a cost model that a learner may change.  The first two differ only from those of older bundles."""
 REFITTED_WITH_SPEEDS = (

@@ -45,7 +45,8 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
 
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines."""
-    every = msgspec.structs.replace(build_cost_model(profile, within_profile(scenario, profile)), link_ranges=(), shortest_gap_s=0.0)
+    built = build_cost_model(profile, within_profile(scenario, profile))
+    every = msgspec.structs.replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     return catalogue_for_any_machines(every.restrict(useful) if useful else every)
 

@@ -57,6 +57,10 @@ CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 the change of the error probability if a cascade is late, and further joules: of the radio's promotion and tail,
 and of a device that is slower than the usual one."""
 
+OVERLOAD, OVERLOAD_POWER = 2.0, 4
+"""A device is overloaded if it gets this many times the requests that its fastest decision could answer.  The untuned price of that
+decision then falls with this power of the load.  These were the best of four pairs in 41 simulated worlds."""
+
 
 class ExpectedQuantities(NamedTuple):
     """Expected values of the quantities in envs/objective.py, for each exit path."""
@@ -162,6 +166,9 @@ class Predictor:
         self._fleet = FleetPrice(cost_model, dtype)
         self._has_margin = bool(self._fleet.factors[-1].any())
         self._without_uplink, self._without_wan = _without_links(cost_model)
+        alone_s = cost_model.mean("device_s")[self._without_uplink[:, 0]] * cost_model.cores("device").load_factor
+        self._overloaded_gap_s = float(alone_s.min()) / OVERLOAD if cost_model.relieves_overload and len(alone_s) else 0.0
+        """The usual device is overloaded if requests come at shorter intervals."""
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
@@ -238,6 +245,8 @@ class Predictor:
         """
         if factors is None:
             later = (self._queue_prices @ timeline.imposed_s.reshape(3, -1)).reshape(timeline.cost.shape)
+            if timeline.inputs["mean_gap_s"].min() < self._overloaded_gap_s:
+                later -= self._overload_relief(timeline)
         else:
             later = (self.cost_model.objective.latency_per_s * factors[:3, None] * timeline.imposed_s).sum(axis=0)
         cost: FloatArray = timeline.cost + later
@@ -247,6 +256,13 @@ class Predictor:
         if self._has_margin if factors is None else of_fleet[-1].any():
             cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
         return cost
+
+    def _overload_relief(self, timeline: Timeline) -> FloatArray:
+        """[D, N]: the part of the device's price that is not charged, because most later requests must go elsewhere in any case."""
+        kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
+        imposed_s = timeline["device_imposed"]
+        relief: FloatArray = self._queue_prices[0] * (1 - kept) * np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
+        return relief
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""

@@ -484,3 +484,18 @@ def test_it_equals_the_time_of_a_route() -> None:
                     at_s = finish_s(leg, at_s, sent[path], work[path])
                     back_s += leg.delay_s
             assert at_s + back_s == pytest.approx(predicted[state, path])
+
+
+@pytest.mark.parametrize(("load", "charged"), [(1.0, 1.0), (2.0, 1.0), (4.0, 1 / 16)])
+def test_the_untuned_price_of_an_overloaded_device_falls(load: float, charged: float) -> None:
+    """The fastest decision on the device pays this share of its price."""
+    alone_s = np.where(MODEL.mean("uplink_bytes") == 0, MODEL.mean("device_s"), np.inf)
+    fastest = alone_s.argmin()
+    raw = RawState.from_observation(make_observation(arrival_rate_per_s=load / float(alone_s.min())))
+    raw.mean_gap_s = alone_s.min() / load
+    prices = []
+    for model in (msgspec.structs.replace(MODEL, relieves_overload=True), MODEL):
+        predictor = Predictor(model)
+        timeline = predictor.run(raw)
+        prices.append(predictor.cost_with_queues(timeline)[fastest, 0] - timeline.cost[fastest, 0])
+    assert prices[0] == pytest.approx(charged * prices[1])
