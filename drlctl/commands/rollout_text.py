@@ -35,7 +35,9 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
             print_text(end.reason)
         behind = view.behind
         late = f"; yet to catch up: {', '.join(node.name for node in behind)}" if behind else ""
-        print_text(f"release {end.release} runs on {view.num_nodes - len(behind)} of {view.num_nodes} connected nodes{late}")
+        late += f" and {view.num_more_behind} more" if view.num_more_behind else ""
+        num_running = view.num_nodes - len(behind) - view.num_more_behind
+        print_text(f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}")
     raise typer.Exit(1 if end.result == "withdrawn" else 0)
 
 

@@ -173,8 +173,12 @@ class DriftWatch:
             self._slow_at_s = at_s
         return at_s - self._slow_at_s <= deadline_s
 
-    def _read_load(self, report: DeviceReport, at_s: float) -> None:
+    def note_arrivals(self, report: DeviceReport, at_s: float) -> None:
+        """Take in only the times at which the requests came.  The load is wrong without those of a report that is not read."""
         self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins)
+
+    def _read_load(self, report: DeviceReport, at_s: float) -> None:
+        self.note_arrivals(report, at_s)
         if len(self._arrived_at_s) == NUM_ARRIVALS and self._model.shortest_gap_s:
             gap_s = (at_s - min(self._arrived_at_s)) / NUM_ARRIVALS
             self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)

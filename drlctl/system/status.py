@@ -128,6 +128,7 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         for name, report in named.items()
         if isinstance(report, ControllerReport) and report.reload_error
     ]
+    controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     return SystemStatus(
         processes=named,
         problems=(
@@ -137,9 +138,12 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
             *_other_versions(named),
             *stopping,
             *refused,
+            *(sentence for report in controllers for sentence in report.limits),
             *_unloaded(named),
             *_troubles(named),
+            *(f"and {rest} more with a fault" for report in controllers if (rest := report.num_troubled - len(report.troubles)) > 0),
             *_drifts(named),
+            *(f"and {rest} more with drift" for report in controllers if (rest := report.num_drifting - len(report.drift)) > 0),
         ),
     )
 

@@ -171,7 +171,7 @@ def _holdings(rollout: RolloutView) -> Grid:
         others = ", ".join(str(number) for number in node.release.held if number != node.release.present)
         rows.append((node.name, node.tier, str(node.release.present or "none"), others or "-"))
     if rest := rollout.num_nodes - len(rows):
-        rows.append((f"{rest} others", "", "", ""))
+        rows.append((f"{rest} others", "", f"{rollout.num_more_behind} behind", ""))
     return Grid(header=("node", "tier", "runs release", "also holds"), rows=tuple(rows))
 
 
@@ -185,6 +185,8 @@ def _controllers(status: SystemStatus) -> list[str]:
             lines.append(f"{name}  serves {report.bundle}{digest} for {report.model}")
             if report.rollout.present:
                 lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
+            if report.num_devices > 1:
+                lines.append(f"{name}  follows {report.num_devices} devices")
             lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
             lines += [f"{name}  its own answers: {_counts(report.answers)}"] if report.answers else []
             lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]

@@ -14,6 +14,11 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $value }} devices refuse the bundle, or get decisions too late; /status of the controller has the reasons"
+      - alert: DevicesNotFollowed
+        expr: increase(drlctl_unfollowed_total[5m]) > 0
+        for: 10m
+        annotations:
+          summary: "The controller is at its limit of {{ $labels.limit }}, and does not follow all devices; /status has the fix"
       - alert: ControllerLost
         expr: drlctl_device_controller_up == 0
         for: 5m

@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 SYSTEM = Path("/")
+OPEN_FILES = 8192
+"""As in the systemd units. macOS allows 10,240."""
 
 
 def usable_processors() -> float:
@@ -52,6 +54,16 @@ def memory_limit_bytes(system: Path = SYSTEM) -> float:
     """Most memory that the group may use; infinite, or more than the machine has, without a limit."""
     limits = [_read(group / name) for group in _groups("memory", system) for name in ("memory.max", "memory.limit_in_bytes")]
     return min([math.inf, *(int(limit) for limit in limits if limit.isdecimal())])
+
+
+def allow_open_files() -> None:
+    """Raise this process's limit of open files to OPEN_FILES, or as far as it may. The usual one is 1,024. Needs POSIX."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if 0 <= soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def return_free_memory() -> None:

@@ -51,7 +51,7 @@ def is_signed(data: bytes, signature: str, public: str) -> bool:
     return True
 
 
-@lru_cache(1024)
+@lru_cache(8192)
 def curve_key(public: str) -> bytes:
     """The public key of X25519 that belongs to a public key of Ed25519. Raises InvalidConfig if that is none.
 

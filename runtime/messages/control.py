@@ -236,3 +236,11 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     device_software: dict[str, Software] = {}
     """Name of a device -> its version; of the first few devices that have another one than the controller."""
     rollout: RolloutView = RolloutView()
+    num_devices: Count = 0
+    """The devices that it follows."""
+    num_troubled: Count = 0
+    """All of which `troubles` has the first few."""
+    num_drifting: Count = 0
+    """The same for `drift`."""
+    limits: tuple[str, ...] = ()
+    """Why it has lately not followed all devices, as sentences."""

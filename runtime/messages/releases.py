@@ -89,6 +89,8 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeReport, ...] = ()
     """The connected nodes; of very many, first those that are behind."""
     num_nodes: Count = 0
+    num_more_behind: Count = 0
+    """Nodes that are behind, and are not among `nodes`."""
 
     @property
     def behind(self) -> list[NodeReport]:

@@ -11,6 +11,7 @@ import logging
 import os
 import socket
 import threading
+import time
 
 import zmq
 
@@ -62,9 +63,13 @@ class Gatekeeper:
         self._zap.close()
 
     def _run(self) -> None:
+        check_at_s = 0.0
         while not self._stopping.is_set():
             if self._zap.poll(int(CHECK_S * 1000)):
                 self._answer(self._zap.recv_multipart())
+            if time.monotonic() < check_at_s:  # not after each of many handshakes
+                continue
+            check_at_s = time.monotonic() + CHECK_S / 2
             for descriptor, key in list(self._connections.items()):
                 if self._keyring.holder(key) is None:
                     self._connections.pop(descriptor, None)

@@ -36,6 +36,8 @@ WARN_S = 60.0
 CHECK_S, HURRIED_CHECK_S = 0.05, 0.01
 """Time between two checks, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per millisecond."""
 LARGE_BYTES = 1024 * 1024
+CONNECTION_S = 0.001
+"""With many connections, the time between two checks for each of them, unless the process grows. A look at one takes about 10 us."""
 HANDSHAKE_S = 2.0
 """Time for a handshake with keys, beside its round trips."""
 WELCOME_BYTES = 64 + 170
@@ -67,7 +69,10 @@ class ConnectionGuard:
         self._fds: dict[bytes, int] = {}
         self._heard: set[bytes] = set()
         self._checked_at_s = 0.0
+        self._checked_memory_bytes = 0
         self._warned_at_s = -math.inf
+        self.num_displaced = 0
+        """Connections that were closed because there were too many."""
 
     @property
     def num_connections(self) -> int:
@@ -94,6 +99,7 @@ class ConnectionGuard:
                 log.warning("close silent connections, because more than %d are open", self._max_connections)
                 self._warned_at_s = now_s
             self._close(silent)
+            self.num_displaced += 1
 
     def closed(self, fd: int) -> None:
         """A connection has ended."""
@@ -110,7 +116,7 @@ class ConnectionGuard:
     def check(self) -> None:
         """Close the connections whose unfinished message exceeds the largest allowed one, unless the last check was just before."""
         now_s = time.monotonic()
-        if now_s - self._checked_at_s < self.pause_s:
+        if now_s - self._checked_at_s < self.pause_s or self._may_wait(now_s):
             return
         self._checked_at_s = now_s
         heard = self._heard
@@ -139,6 +145,16 @@ class ConnectionGuard:
             log.warning("closed a connection, because the process has grown by too much during its unfinished message")
             self._close(max(unfinished, key=unfinished.__getitem__))
             self._memory_bytes = None
+
+    def _may_wait(self, now_s: float) -> bool:
+        """Whether a check of many connections can wait, because the process has hardly grown since the last one."""
+        if len(self._connections) * CONNECTION_S <= CHECK_S:
+            return False
+        now_bytes = memory_bytes()
+        if now_s - self._checked_at_s < len(self._connections) * CONNECTION_S and now_bytes - self._checked_memory_bytes < 8 * LARGE_BYTES:
+            return True
+        self._checked_memory_bytes = now_bytes
+        return False
 
     @property
     def pause_s(self) -> float:

@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 
 HIGH_WATER_MESSAGES = 1000
 """Messages queued per peer and direction before a send is refused."""
+BACKLOG = 4096
+"""Connections that wait to be accepted. After a restart, all peers connect at once. The system may allow fewer."""
 MAX_PORT = 65535
 HANDSHAKE_MS = 20_000
 """A handshake with keys takes three round trips. One takes 0.6 s by satellite, and 4 s behind the full buffer of a modem."""
@@ -173,11 +175,14 @@ class Context:
         self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 
-    def router(self, address: str = "tcp://127.0.0.1:*", max_part_bytes: int = PART_BYTES) -> Router:
-        """A bound socket that serves many peers. `max_part_bytes`: more for other programs, which do not send frames in parts."""
+    def router(self, address: str = "tcp://127.0.0.1:*", max_part_bytes: int = PART_BYTES, max_unread: int = HIGH_WATER_MESSAGES) -> Router:
+        """A bound socket that serves many peers.
+
+        `max_part_bytes`: more for other programs, which do not send frames in parts. `max_unread`: messages of a peer that it holds.
+        """
         if self.keyring is None and not is_local(address):
             log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
-        return Router(self._context, address, self.keyring, max_part_bytes)
+        return Router(self._context, address, self.keyring, max_part_bytes, max_unread)
 
     def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
@@ -210,7 +215,12 @@ class Router:
     """A socket that serves peers, identified by opaque ids. Raises InvalidConfig for an invalid address, or one in use."""
 
     def __init__(
-        self, context: zmq.Context[zmq.Socket[bytes]], address: str, keyring: Keyring | None = None, max_part_bytes: int = PART_BYTES
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        address: str,
+        keyring: Keyring | None = None,
+        max_part_bytes: int = PART_BYTES,
+        max_unread: int = HIGH_WATER_MESSAGES,
     ) -> None:
         address = split_address(address)[0]
         self._gatekeeper = None
@@ -221,6 +231,8 @@ class Router:
             self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+            self._socket.setsockopt(zmq.RCVHWM, max_unread)
+            self._socket.setsockopt(zmq.BACKLOG, BACKLOG)
             self._socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes + CURVE_BYTES)
             self._socket.setsockopt(zmq.IPV6, ":" in host_of(address))
             if keyring is not None:
@@ -229,6 +241,7 @@ class Router:
             _attach(self._socket, "bind", address)
             undo.pop_all()
         self._guard = ConnectionGuard(is_encrypted=keyring is not None)
+        self._num_displaced = 0
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
@@ -280,6 +293,12 @@ class Router:
     def num_connections(self) -> int:
         """Number of connected peers."""
         return self._guard.num_connections
+
+    def take_num_displaced(self) -> int:
+        """Number of connections that were closed for lack of files since the last call."""
+        number = self._guard.num_displaced - self._num_displaced
+        self._num_displaced += number
+        return number
 
     def close(self) -> None:
         """Close the socket. Safe to call twice."""

@@ -30,6 +30,7 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
+from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.software import SOFTWARE_VERSION
@@ -60,8 +61,10 @@ from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.controller.release_keeper import ReleaseKeeper
 from drlctl.serving.controller.release_source import ReleaseSource
+from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.shares import TimeShares
-from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.controller.summary import troubles_of, with_devices
+from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.members import has_members
@@ -84,8 +87,10 @@ CHECK_S = 1.0
 LOG_EVERY_S = 60.0
 MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
-REPORTED_DEVICES = 8
-"""Most drifting or troubled devices that `drlctl status` is told about.  /status has all."""
+BEHIND_S = 5.0
+"""If messages have waited without a break for this time, the controller reads less of each report until none waits."""
+MAX_UNREAD = 16
+"""Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
 
 
 class Daemon:
@@ -121,11 +126,12 @@ class Daemon:
         self._reload_wanted = False
         self._logged_at_s = -LOG_EVERY_S
         self._stop_at_s: float | None = None
-        self._ticked_at_s = self._heard_at_s = self._checked_at_s = time.monotonic()
+        self._ticked_at_s = self._heard_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
 
     def run(self, announce: Callable[[dict[str, object]], None]) -> int:
         """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
         require_posix()
+        allow_open_files()
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._signals())  # first, so that no signal interrupts the closing
             stack.callback(self._waker.close)
@@ -136,7 +142,7 @@ class Daemon:
                 stack.callback(self._recorder.close)
             page = page_routes(self._supervisor, self.ready)
             context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
-            router = stack.enter_context(contextlib.closing(context.router(self._config.listen)))
+            router = stack.enter_context(contextlib.closing(context.router(self._config.listen, max_unread=MAX_UNREAD)))
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
             self._page = _for_others(http.address) if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
@@ -170,7 +176,8 @@ class Daemon:
             "last_reload": self._releases.last_reload,
             "decisions": self.metrics.decisions.totals(),
             "answers": self.metrics.answers.totals(),
-            "troubles": self._troubles(),
+            "troubles": troubles_of(self._supervisor, self._registry),
+            "limits": self.metrics.limits.sentences(time.monotonic()),
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "software": SOFTWARE_VERSION,
             "upgrades": self._other_versions.sentences(time.monotonic()),
@@ -187,7 +194,7 @@ class Daemon:
             decisions_digest(self._supervisor.loaded.cost_model.decisions),
         )
         self.metrics.drift(self._supervisor.drift.values())
-        self.metrics.troubled.set(len(self._troubles()))
+        self.metrics.troubled.set(len(troubles_of(self._supervisor, self._registry)))
         return self.metrics.exposition()
 
     # ------------------------------------------------------------ the loop
@@ -216,7 +223,9 @@ class Daemon:
 
     def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
-        self._supervisor.tick(self._ticked_at_s)
+        self._supervisor.tick(self._ticked_at_s, self._ticked_at_s - self._caught_up_at_s)
+        if number := router.take_num_displaced():
+            self.metrics.limits.reach("files", self._ticked_at_s, number)
         self._follow_members(router)
         self._releases.check()
         self._releases.save()
@@ -239,6 +248,7 @@ class Daemon:
             received = router.recv()
             if received is None:
                 self._shares.clear()
+                self._caught_up_at_s = self._ticked_at_s
                 return
             name = Sender(received[0], router.sender).bound_name
             if not name:
@@ -294,7 +304,7 @@ class Daemon:
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:
-            self._supervisor.read(sender, report, self._ticked_at_s)
+            self._supervisor.read(sender, report, self._ticked_at_s, is_behind=self._ticked_at_s - self._caught_up_at_s > BEHIND_S)
         except Exception:  # whatever a report causes, decisions go on
             self.metrics.malformed.inc()
             if self._ticked_at_s - self._logged_at_s > LOG_EVERY_S:
@@ -313,16 +323,8 @@ class Daemon:
         for device in self._supervisor.devices.values():
             self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
-    def _troubles(self) -> dict[str, str]:
-        """Name of a node -> what is wrong with it."""
-        heard = {report.name for report in self._supervisor.holdings.reports}
-        absent = [machine.name for machine in self._registry.machines if machine.name not in heard] if self._registry is not None else []
-        return dict.fromkeys(absent, "has joined, but does not report to the controller") | self._supervisor.troubles
-
     def _report(self, request_id: int) -> ControllerReport:
-        software = [(device.name, device.report.software) for device in self._supervisor.devices.values()]
-        beyond = {name: tuple(drift for drift in parts if drift.is_beyond_limit) for name, parts in self._supervisor.drift.items()}
-        return ControllerReport(
+        own = ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
             **self._identity(),
@@ -330,15 +332,12 @@ class Daemon:
             stopping=self._stop_at_s is not None,
             decisions=self.metrics.decisions.totals(),
             answers=self.metrics.answers.totals(),
-            troubles=dict(list(self._troubles().items())[:REPORTED_DEVICES]),
             reload_error=(self._releases.last_reload or {}).get("error", ""),
-            drift=dict([(name, parts) for name, parts in beyond.items() if parts][:REPORTED_DEVICES]),
-            rollout=self._supervisor.view,
             page=self._page,
             software=SOFTWARE_VERSION,
             upgrades=self._other_versions.sentences(self._ticked_at_s),
-            device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
         )
+        return with_devices(own, self._supervisor, self._registry, self._ticked_at_s)
 
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
         """Refuse a valid message that is not for a controller, if it has a request id."""

@@ -77,18 +77,30 @@ class FairLog(Generic[T]):
         self._max_entries = max_entries
         self._numbers = itertools.count()
         self._by_device: dict[str, deque[tuple[int, T]]] = {}
+        self._by_length: dict[int, dict[str, None]] = {}
+        """Number of entries -> the devices that have so many, in the order in which they came to it."""
 
-    def add(self, device: str, entry: T) -> T | None:
-        """Keep an entry, and return the one that has made room, if any."""
+    def add(self, device: str, entry: T) -> None:
+        """Keep an entry.  If each device has only one, the device that has waited longest makes room."""
         number = next(self._numbers)
-        self._by_device.setdefault(device, deque()).append((number, entry))
-        if number < self._max_entries:
-            return None
-        most = max(self._by_device[device], *self._by_device.values(), key=len)
-        _, dropped = most.popleft()
-        if not most:
-            self._by_device = {name: entries for name, entries in self._by_device.items() if entries}
-        return dropped
+        own = self._by_device.setdefault(device, deque())
+        own.append((number, entry))
+        self._move(device, len(own) - 1)
+        if number >= self._max_entries:
+            longest = max(self._by_length)
+            most = device if len(own) == longest > 1 else next(iter(self._by_length[longest]))
+            self._by_device[most].popleft()
+            self._move(most, longest)
+
+    def _move(self, device: str, length_before: int) -> None:
+        if length_before:
+            del self._by_length[length_before][device]
+            if not self._by_length[length_before]:
+                del self._by_length[length_before]
+        if length := len(self._by_device[device]):
+            self._by_length.setdefault(length, {})[device] = None
+        else:
+            del self._by_device[device]
 
     def entries(self) -> list[T]:
         """A copy, the oldest first.  Any thread may call it."""
@@ -103,8 +115,8 @@ class History:
         self.clock = clock
         self._numbers = itertools.count(1)
         self.requests = FairLog[Request](MAX_REQUESTS)
-        self.complete_since_s = 0.0
-        """`requests` has all that were reported after this time."""
+        self.latest: deque[Request] = deque(maxlen=MAX_REQUESTS)
+        """Without gaps, for figures."""
         self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
@@ -119,8 +131,8 @@ class History:
             self._step = []
             self._points.append(point_of(step))
         self._step.append(request)
-        if (dropped := self.requests.add(device, request)) is not None:
-            self.complete_since_s = max(self.complete_since_s, dropped.at_s)
+        self.requests.add(device, request)
+        self.latest.append(request)
         if ended.status != "ok":
             self.missed.add(device, request)
 

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from drlctl.runtime.messages import TIERS, NodeReport, Tier
 from drlctl.runtime.messages.releases import is_behind
 
-MAX_NODES = 512
+MAX_NODES = 4000
 """Further nodes get the releases, but nobody waits for them."""
-MAX_SHOWN, MAX_SHOWN_ERRORS = 100, 8
-"""So many nodes, and so many of their errors, fit into a message."""
+MAX_SHOWN, MAX_SHOWN_ERRORS = 16, 8
+"""So many nodes, and so many of their errors, fit on a screen."""
 GATHER_S = 3.0
 """Time after the controller's start in which the nodes connect.  They try four times a second."""
 PATIENCE_S = 30.0
@@ -37,8 +37,11 @@ class Holdings:
         self._awaited_since_s: float | None = None
         self._most_since_s: float | None = None
 
-    def read(self, node_id: str, connection: bytes, report: NodeReport, forget_at_s: float) -> None:
-        """Take in a report.  `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again."""
+    def read(self, node_id: str, connection: bytes, report: NodeReport, forget_at_s: float) -> bool:
+        """Take in a report; False if there is no room for its node.
+
+        `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again.
+        """
         key = (node_id, report.tier)
         if key not in self._nodes:  # a node without a name of its key has another connection once it has started
             starting = (report.name, report.tier, 0)
@@ -49,6 +52,7 @@ class Holdings:
             }
         if key in self._nodes or len(self._nodes) < MAX_NODES:
             self._nodes[key] = _Heard(report, connection, forget_at_s)
+        return key in self._nodes
 
     def tick(self, at_s: float) -> None:
         """Forget silent nodes."""
@@ -65,13 +69,18 @@ class Holdings:
         reports = (heard.report for heard in self._nodes.copy().values())
         return sorted(reports, key=lambda report: (TIERS.index(report.tier), report.name))
 
-    def shown(self, present: int, candidate: int) -> tuple[NodeReport, ...]:
-        """The reports for a RolloutView.  If they are too many, those of nodes that have an error or are behind come first."""
+    def shown(self, present: int, candidate: int) -> tuple[tuple[NodeReport, ...], int]:
+        """The reports for a RolloutView, and the number of other nodes that are behind.
+
+        If they are too many, those of nodes that have an error or are behind come first, and then the servers.
+        """
         reports = self.reports
         if len(reports) > MAX_SHOWN:
-            reports = sorted(reports, key=lambda node: (not node.release.error, not is_behind(node, present, candidate)))[:MAX_SHOWN]
-        further = [node for node in reports if node.release.error][MAX_SHOWN_ERRORS:]
-        return tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in reports)
+            reports.sort(key=lambda node: (not node.release.error, not is_behind(node, present, candidate), node.tier == "device"))
+        first = reports[:MAX_SHOWN]
+        further = [node for node in first if node.release.error][MAX_SHOWN_ERRORS:]
+        nodes = tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in first)
+        return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
 
     def servers(self) -> Iterator[bytes]:
         """The connections of edges and clouds."""

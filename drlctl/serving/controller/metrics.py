@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, Summary, generate_latest
 
 from drlctl.runtime.messages import PARTS, Drift, Reason
+from drlctl.serving.controller.limits import Limits
 
 REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
@@ -89,6 +90,7 @@ class Metrics:
         self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `--max-drift`", registry=self.registry)
         troubled = "Devices that refuse the bundle, or need decisions of the controller and get them too late"
         self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
+        self.limits = Limits(self.registry)
         tested = (
             "Releases of the operator and the learner: kept or rolled back after their trial, rejected in the shadow, or refused untested"
         )

@@ -38,6 +38,7 @@ MAX_FILE_BYTES = 8 << 20
 MAX_RECORDED_DEVICES = 16
 REPLACED_AFTER_S = 3600.0
 """A further device replaces one that has had no request for so long."""
+RETRY_S = 60.0
 LINE_BYTES = 8192
 """Assumed length of a line when the end of a file is read.  Lines have about 1,700 bytes."""
 MAX_WAITING, MAX_WAITING_OF_DEVICE = 1000, 200
@@ -76,11 +77,19 @@ class Recorder:
         self._counting = threading.Lock()
         self._thread: JobThread[Sequence[Recorded], None] = JobThread("recorder", self._write, lambda: None)
         self._is_failing = False
+        self._left_out: set[str] = set()
+        """Devices for which there was no room.  They are tried again at `_retry_at_s`."""
+        self._retry_at_s = 0.0
 
     def add(self, requests: Sequence[Recorded]) -> None:
         """Record requests of one device without waiting."""
+        if time.monotonic() >= self._retry_at_s:
+            self._retry_at_s = time.monotonic() + RETRY_S
+            self._left_out.clear()
+        if not requests or requests[0].device in self._left_out:
+            return
         with self._counting:
-            if requests and self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE and self._num_waiting.total() < MAX_WAITING:
+            if self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE and self._num_waiting.total() < MAX_WAITING:
                 self._num_waiting[requests[0].device] += 1
                 self._thread.submit(requests)
 
@@ -103,6 +112,7 @@ class Recorder:
 
     def _append(self, path: Path, requests: Sequence[Recorded]) -> None:
         if not path.exists() and not self._make_room():
+            self._left_out.add(requests[0].device)
             return
         with open_regular(path, "ab") as file:
             file.write(msgspec.json.Encoder().encode_lines(requests))

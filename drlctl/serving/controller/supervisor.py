@@ -12,10 +12,9 @@ One thread calls the methods.  Other threads may read the attributes and propert
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -26,7 +25,6 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
     DeviceReport,
@@ -41,54 +39,20 @@ from drlctl.serving.controller.history import DecisionBasis, History
 from drlctl.serving.controller.holdings import Holdings
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
+from drlctl.serving.controller.roster import FEW_DEVICES, Roster, Sender
 from drlctl.serving.controller.trial import TrialState, Verdict
 from drlctl.serving.decisions import GuardedPolicy, LoadedPolicy, Reply
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
 from drlctl.serving.site.releases import NUM_KEPT, RolloutState, Way
 
-MAX_DEVICES = 256
-"""Further devices get the policy, but their reports are not read."""
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
+MAX_LAG_S = 60.0
+"""It is forgotten at most so much later while the controller is behind with the reports."""
 MAX_NAMED = 3
 """Most nodes in a sentence."""
-
-
-class Sender(NamedTuple):
-    """The origin of a message."""
-
-    connection: bytes
-    """ZeroMQ's id, which the sender can choose."""
-    holder: Holder | None = None
-    """Of its key; None without keys."""
-
-    @property
-    def bound_name(self) -> str:
-        """The name of its key.  Empty if it may name itself: without keys, or with the controller's own, which may do everything."""
-        return "" if self.holder is None or self.holder.is_self else self.holder.name
-
-    @property
-    def device_id(self) -> str:
-        """The same for all connections of a key with a bound name."""
-        return self.holder.key if self.holder is not None and self.bound_name else f"connection {self.connection.hex()}"
-
-
-@dataclass(slots=True)
-class ReportingDevice:
-    """A device that sends reports."""
-
-    name: str
-    """That of its key, else its own, with a number if another device has the same."""
-    sender: Sender
-    """Of its last report."""
-    report: DeviceReport
-    heard_at_s: float
-
-    @property
-    def trouble(self) -> str:
-        """As in PolicyView.  A device's first report on a connection cannot know that the controller is reachable."""
-        policy = self.report.policy
-        return (replace(policy, controller="connected") if policy.controller == "unreachable" else policy).trouble
+ADVANCE_S = 0.1
+"""With many devices, the shortest time between two steps of a rollout, because each step looks at all of them."""
 
 
 class Supervisor:
@@ -113,9 +77,12 @@ class Supervisor:
         """As in RolloutState."""
         self._last_verdict = ""
         self.holdings = Holdings()
-        self.devices: dict[str, ReportingDevice] = {}
+        self._roster = Roster()
+        self.devices = self._roster.devices
         """By `Sender.device_id`."""
         self.history = History()
+        self.limits = metrics.limits
+        self._advanced_at_s = -math.inf
 
     @property
     def loaded(self) -> LoadedPolicy:
@@ -127,6 +94,12 @@ class Supervisor:
         """The drift from the policy in use, by the name of the device."""
         watches = self._present.watches.copy()
         return {device.name: watches[device_id].drift for device_id, device in self.devices.copy().items() if device_id in watches}
+
+    @property
+    def drifting(self) -> dict[str, tuple[Drift, ...]]:
+        """The same with only the parts that are beyond the limit, and their devices.  The largest drift comes first."""
+        beyond = [(name, found) for name, parts in self.drift.items() if (found := tuple(one for one in parts if one.is_beyond_limit))]
+        return dict(sorted(beyond, key=lambda device: -max(abs(math.log(drift.ratio)) for drift in device[1])))
 
     @property
     def is_testing(self) -> bool:
@@ -141,14 +114,16 @@ class Supervisor:
         present = self._present.release
         candidate = self._candidate
         number = candidate.number if candidate is not None else 0
+        nodes, num_more_behind = self.holdings.shown(present.number, number)
         return RolloutView(
             present=present.number,
             label=present.label,
             candidate=number,
             phase=candidate.phase if candidate is not None else "none",
             news=self._progress(candidate) if candidate is not None else self._last_verdict,
-            nodes=self.holdings.shown(present.number, number),
+            nodes=nodes,
             num_nodes=len(self.holdings.reports),
+            num_more_behind=num_more_behind,
         )
 
     def _progress(self, candidate: Candidate) -> str:
@@ -183,36 +158,43 @@ class Supervisor:
         """Decide one request of a device."""
         return self._present.policy.answer(observation, self._present.watches.get(sender.device_id))
 
-    def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
-        """Take in a device's report."""
+    def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
+        """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""
         device_id = sender.device_id
         known = self.devices.get(device_id)
-        if known is None and len(self.devices) >= MAX_DEVICES:
+        if (device := self._roster.hear(sender, report, at_s)) is None:
+            self.limits.reach("devices", at_s)
             return
-        wanted = sender.bound_name or report.name
-        name = known.name if known is not None and known.name == wanted else self._free_name(wanted, device_id)
-        self.devices[device_id] = device = ReportingDevice(name, sender, report, at_s)
-        forget_at_s = at_s + SILENT_S + (IDLE_PERIOD_S if report.is_idle else 0.0)
-        self.holdings.read(device_id, sender.connection, NodeReport(name=wanted, tier="device", release=report.release), forget_at_s)
+        node = NodeReport(name=device.wanted_name, tier="device", release=report.release)
+        self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
         if device.trouble and (known is None or not known.trouble):
-            self._tell("a device does not decide as it should", "reason", f"{name} {device.trouble}", "warning", name)
+            self._tell("a device does not decide as it should", "reason", f"{device.name} {device.trouble}", "warning", device.name)
+        sample = self._roster.sample(device, is_behind=is_behind)
         with np.errstate(all="ignore"):  # devices may report any number
-            self._compare(device_id)
-            self._count(device_id)
+            self._compare(device_id, sample)
+            if report.ended and is_behind and sample is None:
+                self.limits.reach("time", at_s)
+            elif report.ended:
+                self._count(device_id)
         self._advance(at_s)
 
     def read_node(self, sender: Sender, report: NodeReport, at_s: float) -> None:
         """Take in the report of a server, or of a node that is starting."""
-        self.holdings.read(sender.device_id, sender.connection, replace(report, name=sender.bound_name or report.name), at_s + SILENT_S)
+        self._hold(sender, replace(report, name=sender.bound_name or report.name), at_s)
         self._advance(at_s)
 
-    def tick(self, at_s: float) -> None:
-        """Forget silent nodes, and let the time of a trial pass."""
-        self.holdings.tick(at_s)
+    def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
+        if not self.holdings.read(sender.device_id, sender.connection, report, at_s + pause_s + SILENT_S):
+            self.limits.reach("devices", at_s)
+
+    def tick(self, at_s: float, lag_s: float = 0.0) -> None:
+        """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
+        read_until_s = at_s - min(lag_s, MAX_LAG_S)
+        self.holdings.tick(read_until_s)
         if self._candidate is not None:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
         for device_id, device in list(self.devices.items()):
-            if at_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
+            if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
                 self._tell("a device is silent", "device", device.name, "warning")
                 self._drop(device_id)
         self._advance(at_s)
@@ -224,13 +206,14 @@ class Supervisor:
             self._drop(device_id)
 
     def _drop(self, device_id: str) -> None:
-        del self.devices[device_id]
+        self._roster.drop(device_id)
         for deployed in self._watched():
             deployed.watches.pop(device_id, None)
 
     def _advance(self, at_s: float) -> None:
-        if (candidate := self._candidate) is None:
+        if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
             return
+        self._advanced_at_s = at_s
         phase = candidate.phase
         if candidate.trial is not None:
             candidate.trial.advance((device.name for device in self.devices.values()), at_s)
@@ -241,25 +224,23 @@ class Supervisor:
         if phase == "shadow" and candidate.phase == "trial":
             self._tell("a candidate is on trial", "release", candidate.name)
 
-    def _free_name(self, name: str, device_id: str) -> str:
-        """A device that has connected again gets its name back when its old connection is forgotten."""
-        taken = {device.name for other, device in self.devices.items() if other != device_id}
-        return next(free for free in itertools.chain([name], (f"{name} ({n})" for n in itertools.count(2))) if free not in taken)
-
     def _watched(self) -> list[Deployed]:
         return [self._present, *([self._candidate.deployed] if self._candidate is not None else [])]
 
     def _find(self, digest: str) -> Deployed | None:
         return next((deployed for deployed in self._watched() if deployed.loaded.digest == digest), None)
 
-    def _compare(self, device_id: str) -> None:
+    def _compare(self, device_id: str, sample: DeviceReport | None) -> None:
         device = self.devices[device_id]
         for deployed in self._watched():
             if device_id not in deployed.watches:
                 deployed.watches[device_id] = DriftWatch(deployed.comparison, self._max_drift)
+            elif sample is None:
+                deployed.watches[device_id].note_arrivals(device.report, device.heard_at_s)
+                continue
             watch = deployed.watches[device_id]
             before = watch.beyond
-            watch.read(device.report, device.heard_at_s)
+            watch.read(sample or device.report, device.heard_at_s)
             for sentence in log_drift(device.name, before, watch) if deployed is self._present else ():
                 self.history.note(sentence, device.name)
 

@@ -105,6 +105,7 @@ class Registry:
 
     def _use(self, members: Members) -> None:
         self._members = members
+        self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
         self._tiers = {machine.key: machine.tier for machine in members.machines}
 
     def _place(self, machine: Member) -> Place | None:
@@ -116,7 +117,8 @@ class Registry:
         return seen_from(query.place, source) if source else Place(port=query.place.port)
 
     def _membership(self, machine: Member) -> Membership:
-        return self._members.membership(machine, self._key, self._others)
+        members = self._servers if machine.tier == "device" else self._members  # a device hears of no other device
+        return members.membership(machine, self._key, self._others)
 
     def _files(self) -> object:
         return file_state(self._folder / MEMBERS_NAME), file_state(self._folder / "keys" / "allowed.json")

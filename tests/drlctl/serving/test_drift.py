@@ -20,7 +20,8 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
-from drlctl.serving.controller.supervisor import SILENT_S, Sender, Supervisor
+from drlctl.serving.controller.roster import Sender
+from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
 from drlctl.serving.drift import link_times
 from drlctl.serving.fallback import DeviceFallback
 from tests.drlctl.serving.world import World, device_of, learned, make_pair, released, rule_bundle, share_on, supervised, true_model

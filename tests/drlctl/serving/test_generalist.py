@@ -18,7 +18,8 @@ from drlctl.runtime.protocol.events import Tick
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
-from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.controller.roster import Sender
+from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.decisions import prepare
 from drlctl.serving.device_policy import BundleOnDevice
 from drlctl.serving.generalist import generalist_for

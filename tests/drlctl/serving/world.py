@@ -51,7 +51,8 @@ from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorder
-from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.controller.roster import Sender
+from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.decisions import LoadedPolicy, prepare
 from drlctl.serving.device_policy import BundleOnDevice
 from tests.drlctl.bundles import make_bundle

@@ -11,9 +11,7 @@ const ICONS = {
   edge: "M3 4h18v7H3zM3 13h18v7H3zM6 7.5h3M6 16.5h3",
   cloud: "M7 19a4.5 4.5 0 0 1-.6-9a6 6 0 0 1 11.6 1a4 4 0 0 1 0 8z",
 };
-const SILENT_S = 3;
 const RECENT_S = 10;
-const IDLE_PERIOD_S = 60;
 
 let snapshot = null;
 let chosenNumber = null;
@@ -57,18 +55,12 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function faultOf({ name, silent_s, is_idle, trouble, nodes, links }) {
-  if (silent_s > SILENT_S + (is_idle ? IDLE_PERIOD_S : 0)) return `${name} has not reported for ${time(silent_s)}.`;
-  if (trouble) return `${name} ${trouble}.`;
-  return links.length >= nodes.length && `${name} does not reach the ${nodes.length > 1 ? "cloud" : "edge"}.`;
-}
-
-function drawState({ devices, drifts, rollout, recent }) {
+function drawState({ devices, faults: own, drifts, rollout, recent }) {
   const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
-  const faults = [...present(devices.map(faultOf)), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
+  const faults = [...own.map((text) => `${text}.`), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
-    drifts.length && notice("warn", "Drift.", `${drifts.slice(0, 4).map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
+    drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   if (faults.length) showState("bad", "Fault", notices);
@@ -122,13 +114,15 @@ function link(device, name, index) {
     html("div", "", seen && small(`${percent(load)} used, ${rate(device.sent_bytes_per_s[index])}`), label));
 }
 
-function drawTopology({ devices }) {
+function drawTopology({ devices, num_devices, num_faulty, num_drifting }) {
   const select = find("#device");
   const device = devices.find(({ name }) => name === select.value) ?? devices[0];
   if (String([...select.options].map(({ value }) => value)) !== String(devices.map(({ name }) => name))) {
     fill("#device", devices.map(({ name }) => new Option(name, name, false, name === device.name)));
   }
   select.hidden = devices.length < 2;
+  const listed = num_devices > devices.length ? ` The list has ${devices.length}, first those in most trouble.` : "";
+  fill("#totals", num_devices > 1 && `${num_devices} devices: ${num_faulty} with a fault, ${num_drifting} with drift.${listed}`);
   fill("#emulated", device?.emulated && "Speeds or links are emulated");
   if (!device) return fill("#topology", html("p", "soft", "No device reports. Let one join the site, or start one with this controller's address as --controller."));
   const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);
@@ -218,7 +212,7 @@ function drawRequests() {
   fill("#requests", rows.length ? rows : small(hint));
 }
 
-function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes } }) {
+function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes, num_more_behind } }) {
   if (!inUse) return fill("#release", small("A policy in Python has no release."));
   const rows = nodes.map(({ name, tier, release: { present: own, held = [] } }) => {
     const others = held.filter((number) => number !== own);
@@ -227,7 +221,7 @@ function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes 
   });
   fill("#release",
     html("p", "", html("b", "", `Release ${inUse} is in use `), small(label)), news && html("p", "", sentence(news)),
-    rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes.`));
+    rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes, of which ${num_more_behind} are behind.`));
 }
 
 function drawEvents({ events }) {

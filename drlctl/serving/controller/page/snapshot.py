@@ -11,13 +11,18 @@ import msgspec
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.experiments.running.placement import placement
-from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
+from drlctl.runtime.messages import IDLE_PERIOD_S, TIERS, Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
 from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
-from drlctl.serving.controller.supervisor import ReportingDevice, Supervisor
+from drlctl.serving.controller.roster import ReportingDevice
+from drlctl.serving.controller.supervisor import Supervisor
 
 RECENT_S = 10.0
 SHOWN_REQUESTS = 10
 SHOWN_DECISIONS = 6
+SHOWN_DEVICES = 20
+SHOWN_SENTENCES = 4
+LATE_S = 3.0
+"""A report that is overdue by this time is a fault."""
 
 
 class DecisionText(msgspec.Struct, frozen=True):
@@ -44,10 +49,7 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     emulated: bool
-    silent_s: float
     is_idle: bool
-    trouble: str
-    """As in PolicyView."""
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...]
     busy: tuple[float, ...]
@@ -64,8 +66,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     trained_for: list[str]
     rollout: RolloutView
+    faults: list[str]
+    """The first few, as `drifts`."""
     drifts: list[str]
     devices: list[DeviceView]
+    """Of many, those in most trouble."""
+    num_devices: int
+    num_faulty: int
+    num_drifting: int
     recent: Point | None
     recent_s: float
     decisions: list[tuple[DecisionText, int]]
@@ -86,29 +94,32 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     now_s = history.clock()
     requests = history.requests.entries()[::-1]
     model = loaded.cost_model
-    recent_s = min(max(now_s - history.complete_since_s, 0.1), RECENT_S)
-    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, requests))
+    latest = history.latest.copy()
+    recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S) if len(latest) == latest.maxlen else RECENT_S
+    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest)))
     by_device: dict[str, list[Request]] = {}
     for request in recent:
         by_device.setdefault(request.device, []).append(request)
     decisions = Counter(request.ended.decision for request in recent).most_common(SHOWN_DECISIONS)
     bundle = loaded.bundle
+    devices = list(supervisor.devices.copy().values())
+    faults = {device.name: f"{device.name} {fault}" for device in devices if (fault := _fault(device))}
+    drifting = supervisor.drifting
+    drifts = [part.describe() + (f" (seen by {name})" if len(drift) > 1 else "") for name, parts in drifting.items() for part in parts]
+    misses = Counter(request.device for request in recent if request.ended.status != "ok")
+    shown = _worst(devices, [*list(faults)[: SHOWN_DEVICES // 2], *drifting, *faults, *(name for name, _ in misses.most_common())])
     return Snapshot(
         at_s=now_s,
         model=model.model,
         policy=f"{loaded.digest[:12]} for {bundle.manifest.provenance.scenario}" if bundle is not None else loaded.policy.name,
         trained_for=bundle.manifest.provenance.hardware.describe() if bundle is not None else [],
         rollout=supervisor.view,
-        drifts=[
-            part.describe() + (f" (seen by {name})" if len(drift) > 1 else "")
-            for name, parts in drift.items()
-            for part in parts
-            if part.is_beyond_limit
-        ],
-        devices=[
-            _view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ()))
-            for device in supervisor.devices.copy().values()
-        ],
+        faults=[*supervisor.limits.sentences(time.monotonic()), *faults.values()][:SHOWN_SENTENCES],
+        drifts=drifts[:SHOWN_SENTENCES],
+        devices=[_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
+        num_devices=len(devices),
+        num_faulty=len(faults),
+        num_drifting=len(drifting),
         recent=point_of(recent) if recent else None,
         recent_s=recent_s,
         decisions=[(choice_of(decision, model), number) for decision, number in decisions],
@@ -120,14 +131,28 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     )
 
 
+def _fault(device: ReportingDevice) -> str:
+    """The rest of a sentence that begins with the device's name; empty if it has no fault."""
+    report = device.report
+    if (silent_s := time.monotonic() - device.heard_at_s) > LATE_S + (IDLE_PERIOD_S if report.is_idle else 0.0):
+        return f"has not reported for {silent_s:.0f} s"
+    return device.trouble or (f"does not reach the {TIERS[max(1, len(report.nodes))]}" if len(report.links) >= len(report.nodes) else "")
+
+
+def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:
+    """The devices to show.  `troubled`: names, the worst first.  The order changes rarely, so that one can choose from the list."""
+    if len(devices) <= SHOWN_DEVICES:
+        return devices
+    worst = set(list(dict.fromkeys(troubled))[:SHOWN_DEVICES])
+    return sorted(devices, key=lambda device: device.name not in worst)[:SHOWN_DEVICES]
+
+
 def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
     cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
     return DeviceView(
         name=device.name,
         emulated=device.report.emulated,
-        silent_s=time.monotonic() - device.heard_at_s,
         is_idle=device.report.is_idle,
-        trouble=device.trouble,
         nodes=device.report.nodes,
         links=device.report.links,
         busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s / cores[tier] for tier in range(3)),

@@ -14,8 +14,8 @@ from drlctl.runtime.messages import DeviceReport, StatusQuery
 from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.controller.history import FairLog
 from drlctl.serving.controller.recorder import read_recorded
+from drlctl.serving.controller.roster import MAX_DEVICES, Sender
 from drlctl.serving.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
-from drlctl.serving.controller.supervisor import MAX_DEVICES, Sender
 from tests.drlctl.processes import Asker, daemon, until
 from tests.drlctl.serving.world import World, device_on, rule_bundle, supervised
 

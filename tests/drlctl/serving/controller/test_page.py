@@ -15,7 +15,8 @@ from drlctl.serving.controller.history import History, Point
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.routes import page_routes
-from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.controller.roster import Sender
+from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.decisions import prepare_policy
 from drlctl.serving.http_status import HttpStatus
 from drlctl.serving.node_metrics import NodeHealth

@@ -10,7 +10,8 @@ from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
 from drlctl.serving.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
 from drlctl.serving.controller.metrics import Metrics
-from drlctl.serving.controller.supervisor import Sender, Supervisor
+from drlctl.serving.controller.roster import Sender
+from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.controller.trial import TrialState
 from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.site.releases import RolloutState

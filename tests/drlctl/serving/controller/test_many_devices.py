@@ -1,0 +1,126 @@
+"""Tests of a controller with many devices: it follows all, shows the worst, and says when it is at a limit."""
+
+from __future__ import annotations
+
+import io
+import time
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, PolicyView, ReleaseView
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
+from drlctl.runtime.transport import guard
+from drlctl.runtime.transport.tcp import Traffic
+from drlctl.serving.controller import roster
+from drlctl.serving.controller.history import FairLog
+from drlctl.serving.controller.limits import NOT_FOLLOWED, TOLD_S
+from drlctl.serving.controller.metrics import Metrics
+from drlctl.serving.controller.page.snapshot import SHOWN_DEVICES, snapshot
+from drlctl.serving.controller.roster import COMPARED_PER_S, Roster, Sender
+from drlctl.serving.controller.summary import with_devices
+from drlctl.serving.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
+from drlctl.system.status import status_of
+from drlctl.system.status_screen import print_status
+from tests.drlctl.serving.world import device_of, released, rule_bundle, supervised
+
+EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
+BUSY = replace(EMPTY, ended=(ended_of(1, Outcome(request_id=1, status="ok")),))
+OWN = ControllerReport(request_id=1, pid=1, bundle="b", digest="d", model="m", stopping=False, answers={})
+
+
+def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
+    for number in numbers:
+        supervisor.read(Sender(b"%d" % number), replace(report, name=f"d{number}"), at_s, is_behind=is_behind)
+
+
+@pytest.mark.slow
+def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
+    supervisor, _ = supervised()
+    now_s = time.monotonic()
+    release = ReleaseView(present=supervisor.view.present)
+    hear(supervisor, range(270), replace(BUSY, release=release), now_s)
+    hear(supervisor, range(270, 300), replace(BUSY, policy=PolicyView(error="the disk is full")), now_s)
+    supervisor.read_node(Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s)
+    for name, slowdown in (("slow", 10), ("slowest", 20)):
+        world = device_of(supervisor, name.encode())
+        world.name = name
+        world.slowdowns = {"uplink": slowdown}
+        world.run(6)
+    assert list(supervisor.drifting) == ["slowest", "slow"]
+
+    screen = io.StringIO()
+    print_status(status_of({"controller": with_devices(OWN, supervisor, None, now_s)}), screen)
+    assert len(screen.getvalue().splitlines()) < 50
+    for text in ("follows 302 devices", "and 22 more with a fault", "seen by slowest", "14 behind"):
+        assert text in screen.getvalue()
+    page = snapshot(supervisor)
+    assert (page.num_devices, len(page.devices), page.num_drifting) == (302, SHOWN_DEVICES, 2)
+    assert {"d270", "slowest"} <= {device.name for device in page.devices}
+
+
+def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(roster, "MAX_DEVICES", 2)
+    metrics = Metrics(lambda: True)
+    supervisor = Supervisor(released(rule_bundle()), metrics)
+    hear(supervisor, range(5), EMPTY, 0.0)
+    assert caplog.text.count(NOT_FOLLOWED) == 1
+    assert b'drlctl_unfollowed_total{limit="devices"} 3.0' in metrics.exposition()
+    (problem,) = status_of({"controller": with_devices(OWN, supervisor, None, 1.0)}).problems
+    assert problem.startswith(NOT_FOLLOWED)
+    assert not supervisor.limits.sentences(TOLD_S)
+
+
+def test_a_controller_that_is_behind_leaves_out_requests_but_no_device() -> None:
+    supervisor, _ = supervised()
+    for _ in range(3):
+        hear(supervisor, range(2), BUSY, 0.0, is_behind=True)
+    assert len(supervisor.history.latest) == 2
+    assert "faster than it reads" in supervisor.limits.sentences(0.0)[0]
+    supervisor.tick(2 * SILENT_S, lag_s=2 * SILENT_S)
+    assert len(supervisor.devices) == supervisor.view.num_nodes == 2
+    supervisor.tick(2 * MAX_LAG_S, lag_s=2 * MAX_LAG_S)
+    assert not supervisor.devices
+
+
+def test_many_devices_have_equal_turns_however_much_one_reports() -> None:
+    devices = Roster()
+    turns = Counter[int]()
+    for step in range(16):
+        for number in [*range(COMPARED_PER_S), *[0] * 50]:
+            device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * REPORT_PERIOD_S)
+            turns[number] += devices.sample(device, is_behind=False) is not None and step >= 8
+    assert set(turns.values()) == {2}
+
+
+def test_a_device_gets_its_name_back_when_its_old_connection_is_forgotten() -> None:
+    devices = Roster()
+    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"old", b"new", b"new")] == ["d", "d (2)", "d (2)"]
+    devices.drop(Sender(b"old").device_id)
+    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"new", b"other")] == ["d", "d (2)"]
+
+
+def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:
+    log = FairLog[int](max_entries=3)
+    for number in range(10):
+        log.add(str(number), number)
+    assert log.entries() == [7, 8, 9]
+
+
+def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks: list[int] = []
+    monkeypatch.setattr(guard, "traffic", lambda fd: looks.append(fd) or Traffic())
+    watching = guard.ConnectionGuard(max_connections=1000)
+    for fd in range(1000):
+        watching.opened(fd)
+    numbers = []
+    for at_s, megabytes in ((1.0, 100), (1.5, 101), (1.6, 120), (2.5, 120), (2.7, 120)):
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "monotonic", lambda at_s=at_s: at_s)
+            patch.setattr(guard, "memory_bytes", lambda megabytes=megabytes: megabytes << 20)
+            watching.check()
+        numbers.append(len(looks) // 1000)
+    assert numbers == [1, 1, 2, 2, 3]
