@@ -324,10 +324,13 @@ class Daemon:
             self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
+        identity = self._identity()
         own = ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
-            **self._identity(),
+            bundle=identity["bundle"],
+            digest=identity["digest"],
+            model=identity["model"],
             model_version=self._supervisor.loaded.cost_model.model_version,
             stopping=self._stop_at_s is not None,
             decisions=self.metrics.decisions.totals(),
