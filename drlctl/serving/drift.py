@@ -95,7 +95,8 @@ class DriftWatch:
 
     name = "queue-price"
 
-    def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT) -> None:
+    def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT, rule: QueuePrice | None = None) -> None:
+        """`rule`: the queue price of the same cost model, if there is one.  It takes a millisecond to make."""
         self._comparison = comparison
         self._model = self._given = comparison.cost_model
         self._nodes: Sequence[NodeTelemetry] = ()
@@ -111,7 +112,7 @@ class DriftWatch:
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
         self._began_at_s: dict[Part, float] = {}
-        self.rule = QueuePrice(self._model)
+        self.rule = rule or QueuePrice(self._model)
         self.drift: tuple[Drift, ...] = ()
         """The parts with enough samples."""
         self.beyond: frozenset[Part] = frozenset()

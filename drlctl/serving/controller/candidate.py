@@ -8,6 +8,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.observation_batch import RawState
@@ -29,6 +30,8 @@ class Deployed:
 
     policy: GuardedPolicy
     comparison: RequestComparer
+    rule: QueuePrice
+    """Each watch begins with it."""
     watches: dict[str, DriftWatch] = field(default_factory=dict)
     """By `Sender.device_id`."""
 

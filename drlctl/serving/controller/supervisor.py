@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import reported_speeds
@@ -234,7 +235,7 @@ class Supervisor:
         device = self.devices[device_id]
         for deployed in self._watched():
             if device_id not in deployed.watches:
-                deployed.watches[device_id] = DriftWatch(deployed.comparison, self._max_drift)
+                deployed.watches[device_id] = DriftWatch(deployed.comparison, self._max_drift, deployed.rule)
             elif sample is None:
                 deployed.watches[device_id].note_arrivals(device.report, device.heard_at_s)
                 continue
@@ -328,7 +329,7 @@ class Supervisor:
         self._last_verdict = "" if state.view.candidate else state.view.news
 
     def _deploy(self, loaded: LoadedPolicy) -> Deployed:
-        return Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model))
+        return Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model), QueuePrice(loaded.cost_model))
 
     def _begin(self, candidate: Candidate) -> None:
         """The nodes have its models."""
