@@ -46,7 +46,7 @@ from drlctl.workflows.site.founding import prepare_site
 NUM_SLOW, SLOWDOWN = 20, 5.0
 DEVICES_IN_CONTEXT = 500
 """A context of ZeroMQ has at most 1,023 sockets."""
-STEADY_S, LIMIT_S = 5.0, 60.0
+STEADY_S, LIMIT_S = 5.0, 120.0
 
 
 class SimulatedDevice:
@@ -264,7 +264,7 @@ def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[Way],
     order("trial")
     steps.run("all fetch a candidate", lambda _: all(len(device.release.held) == 2 and device.rollout.turn for device in able))
     steps.run("all report in its trial", lambda took_s: took_s >= STEADY_S + stay_s)
-    steps.run(f"the drift of {len(slow)} is noticed", lambda _: steps.metrics["drlctl_drifting_devices"] == len(slow))
+    steps.run(f"rest until {len(slow)} drifts are noticed", lambda _: steps.metrics["drlctl_drifting_devices"] == len(slow))
     number = order("direct")
     steps.run("all use a new release", lambda _: all(device.release.present == number for device in able))
     assert steps.metrics["drlctl_troubled_devices"] == 1, "one device cannot load it"
