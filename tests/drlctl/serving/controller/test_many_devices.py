@@ -36,7 +36,8 @@ def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: flo
 
 
 @pytest.mark.slow
-def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
+def test_status_and_page_have_totals_and_the_devices_in_most_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.serving.controller.page.snapshot.LATE_S", 3600.0)  # on a busy host, all would be silent
     supervisor, _ = supervised()
     now_s = time.monotonic()
     release = ReleaseView(present=supervisor.view.present)
