@@ -186,13 +186,20 @@ class Predictor:
 
     def run(self, raw: RawState) -> Timeline:
         """Predict every decision in N states.  Returns this instance's buffers, [., D, N]."""
-        exit_paths = self.run_exit_paths(raw)
-        if self._mixture is None:
-            return exit_paths
-        mixed = self._mixed[raw.matrix.shape[1]]
-        np.matmul(self._mixture, exit_paths.rows, out=mixed.rows[: len(ROWS)])
-        mixed.contended = exit_paths.contended
-        return mixed
+        timeline = exit_paths = self.run_exit_paths(raw)
+        if self._mixture is not None:
+            timeline = self._mixed[raw.matrix.shape[1]]
+            np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
+            timeline.contended = exit_paths.contended
+        if self._overloaded_gap_s and timeline.inputs["mean_gap_s"].min() < self._overloaded_gap_s:
+            self._relieve(timeline)
+        return timeline
+
+    def _relieve(self, timeline: Timeline) -> None:
+        """Lower the delay that decisions impose on an overloaded device, because most later requests go elsewhere in any case."""
+        kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
+        imposed_s = timeline["device_imposed"]
+        imposed_s -= (1 - kept) * np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
@@ -245,8 +252,6 @@ class Predictor:
         """
         if factors is None:
             later = (self._queue_prices @ timeline.imposed_s.reshape(3, -1)).reshape(timeline.cost.shape)
-            if timeline.inputs["mean_gap_s"].min() < self._overloaded_gap_s:
-                later -= self._overload_relief(timeline)
         else:
             later = (self.cost_model.objective.latency_per_s * factors[:3, None] * timeline.imposed_s).sum(axis=0)
         cost: FloatArray = timeline.cost + later
@@ -256,13 +261,6 @@ class Predictor:
         if self._has_margin if factors is None else of_fleet[-1].any():
             cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
         return cost
-
-    def _overload_relief(self, timeline: Timeline) -> FloatArray:
-        """[D, N]: the part of the device's price that is not charged, because most later requests must go elsewhere in any case."""
-        kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
-        imposed_s = timeline["device_imposed"]
-        relief: FloatArray = self._queue_prices[0] * (1 - kept) * np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
-        return relief
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
