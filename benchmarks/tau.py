@@ -1,21 +1,28 @@
-"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by three tuned rules.  SIMULATED.
+"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by tuned rules.  SIMULATED, except with --live.
 
-    python -m benchmarks.tau                              # the scenario rush-hours, with three trainings
+    python -m benchmarks.tau                                  # the scenario rush-hours, with its modelled uplinks
     python -m benchmarks.tau --traces KNOWN.jsonl NEW.jsonl   # measured uplinks: train and tune on the first file, test on the second
-    python -m benchmarks.tau --real 48                    # also with real training in place of the convergence model
+    python -m benchmarks.tau --real 16                        # also with real training in place of the convergence model
+    python -m benchmarks.tau --live 1001                      # also the episode of this seed on live nodes
 
-The tuned queue price decides the requests in all rows but the last two, so that the rows differ only in tau.  The cost of an episode is
-that of its requests, plus `objective.loss_drop` times the job's last loss.  docs/concepts/tau.md has the results.
+The agent is trained as by `drlctl train`.  The tuned queue price decides the requests in all rows but one, so that the rows differ only
+in tau.  The cost of an episode is that of its requests, plus `objective.loss_drop` times the job's last loss.
+docs/concepts/tau.md has the results.
 
 Hindsight knows an episode's arrivals, links and end.  It divides the episode into NUM_WINDOWS equal times, and tries every tau in one
 window after the other.  That is a local search, so the very best schedule saves more.
+
+Much of that saving is lucky timing.  To measure it, the requests of an episode also come at another pace, up to 5 % faster or slower.
+A forecast knows all that hindsight knows except the pace: its schedule is the best on average over FORECAST_PACES.  On these paces it still
+has some luck.  On OTHER_PACES it has none.
 """
 
 from __future__ import annotations
 
 import argparse
-import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,22 +40,30 @@ from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.job_config import decided_tau
+from drlctl.envs.job_config import decided_tau, fixed_tau
+from drlctl.envs.live.system import launch_live
+from drlctl.envs.objective import OutcomeQuantities, cost
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import draw_requests
-from drlctl.experiments.results.stats import mean_interval
+from drlctl.experiments.results.stats import mean_interval, saving_interval
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.evaluate import schedule as schedule_turns
+from drlctl.experiments.running.rollout import WithTau, run_episode
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, RoundResults, TrainingRuns
 from drlctl.runtime.transport.link_rates import TraceRate
+from drlctl.system.cluster import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.policies import learned_rule
 from drlctl.workflows.profiles.profiling import ensure_pair
 
-NUM_WINDOWS, NUM_SWEEPS = 10, 1
-FIXED, HINDSIGHT = "best fixed tau", "best schedule in hindsight"
+NUM_WINDOWS = 10
+FORECAST_PACES = (0.95, 0.97, 0.99, 1.01, 1.03, 1.05)
+OTHER_PACES = (0.96, 0.98, 1.02, 1.04)
+FIXED = "best fixed tau"
 Indices = NDArray[np.int64]
 
 
@@ -68,19 +83,24 @@ class EpisodeCosts(NamedTuple):
 
 
 class Episodes:
-    """Simulated episodes that neither training nor tuning has seen.  Each runs `num_copies` times."""
+    """Simulated episodes that neither training nor tuning has seen.  Each runs `num_copies` times.  A cost is the mean over `paces`."""
 
-    def __init__(self, scenario: Scenario, profile: Profile, num_episodes: int, num_copies: int = 1) -> None:
-        self.seeds = np.repeat(FIRST_SEED + np.arange(num_episodes), num_copies)
-        self._sim = VectorSim(scenario, profile, len(self.seeds), split=SPLIT, expected_error=True, pool_size=1)
+    def __init__(self, scenario: Scenario, profile: Profile, seeds: Indices, num_copies: int = 1, paces: Sequence[float] = (1.0,)) -> None:
+        self._seeds = np.repeat(seeds, num_copies)
+        self._sims = [
+            VectorSim(at_pace(scenario, pace), profile, len(self._seeds), split=SPLIT, expected_error=True, pool_size=1) for pace in paces
+        ]
         self._worth = scenario.objective.loss_drop
 
     def run(self, contender: Contender) -> EpisodeCosts:
-        sim, job = self._sim, self._sim.cost_model.job
+        return EpisodeCosts(*np.mean([self._run_in(sim, contender) for sim in self._sims], axis=0))
+
+    def _run_in(self, sim: VectorSim, contender: Contender) -> EpisodeCosts:
+        job = sim.cost_model.job
         assert job is not None
         policy, (spec, rule) = contender
         actions = np.array([sim.cost_model.find(decision) for decision in policy.decisions])
-        raw = sim.reset(self.seeds, spec)
+        raw = sim.reset(self._seeds, spec)
         if rule is not None:
             rule.reset(0)
         requests, loss = np.zeros(sim.num_envs), np.full(sim.num_envs, job.initial_loss)
@@ -90,6 +110,13 @@ class Episodes:
             loss -= step.loss_drop
             raw = step.raw
         return EpisodeCosts(requests + self._worth * loss, requests, loss)
+
+
+def at_pace(scenario: Scenario, pace: float) -> Scenario:
+    """Its episodes have the same links and requests, but every request arrives at its time divided by `pace`."""
+    load = scenario.workload
+    rates = replace(load, rate_per_s=load.rate_per_s * pace, burst_rate_per_s=load.burst_rate_per_s * pace)
+    return replace(scenario, workload=replace(rates, calm_s=load.calm_s / pace, burst_s=load.burst_s / pace))
 
 
 class Schedule:
@@ -107,12 +134,15 @@ class Schedule:
         return taus
 
 
-def hindsight(scenario: Scenario, profile: Profile, fixed: Contender, num_episodes: int) -> dict[str, Contender]:
+def hindsight(
+    scenario: Scenario, profile: Profile, fixed: Contender, seeds: Indices, paces: Sequence[float]
+) -> tuple[Contender, Contender]:
     """The best constant tau and the best schedule of each episode.  The first round has the best fixed tau, as with the other rules."""
     assert scenario.job is not None
     choices = np.array(scenario.job.taus)
-    copies = Episodes(scenario, profile, num_episodes, len(choices))
-    arrival_s = np.array([draw_requests(scenario.workload, seed, 1).arrival_s for seed in copies.seeds[:: len(choices)].tolist()]).T
+    num_episodes = len(seeds)
+    copies = Episodes(scenario, profile, seeds, len(choices), paces)
+    arrival_s = np.array([draw_requests(scenario.workload, seed, 1).arrival_s for seed in seeds.tolist()]).T
     windows = np.minimum(NUM_WINDOWS * arrival_s / arrival_s[-1], NUM_WINDOWS - 1).astype(np.int64)
 
     def following(taus: Indices, windows: Indices) -> Contender:
@@ -127,9 +157,9 @@ def hindsight(scenario: Scenario, profile: Profile, fixed: Contender, num_episod
         return best
 
     taus = constant = improved(np.zeros((num_episodes, NUM_WINDOWS), np.int64), slice(0, None))
-    for window in list(range(NUM_WINDOWS)) * NUM_SWEEPS:
+    for window in range(NUM_WINDOWS):
         taus = improved(taus, slice(window, window + 1))
-    return {"best tau of each episode, in hindsight": following(constant, windows), HINDSIGHT: following(taus, windows)}
+    return following(constant, windows), following(taus, windows)
 
 
 class RealRuns:
@@ -162,65 +192,144 @@ def with_real_training(profile: Profile, job: FitJob) -> Profile:
     return replace(profile, job=replace(profile.job, loss_model=RealTraining(**asdict(profile.job.loss_model))))
 
 
-def print_table(title: str, episodes: Episodes, rows: dict[str, list[Contender]]) -> None:
-    """Savings are paired by episode.  The interval of a row with several trainings includes their spread."""
-    print(f"\n{title}, {len(episodes.seeds)} episodes")
-    print(f"{'tau':<40}{'cost':>8}{'requests':>10}{'last loss':>11}{'saves':>8}  {'95 % interval':<16}{'of hindsight':>12}")
-    fixed = episodes.run(rows[FIXED][0])
-    most = (fixed.total - episodes.run(rows[HINDSIGHT][0]).total).mean()
-    for name, contenders in rows.items():
-        total, requests, loss = np.array([fixed if name == FIXED else episodes.run(each) for each in contenders]).transpose(1, 0, 2)
-        savings = fixed.total - total
-        saves = mean_interval(list(savings.mean(axis=0)[:, None]), [savings.mean(axis=1)])
-        interval = f"{saves.low:.1f} to {saves.high:.1f}"
-        means = f"{total.mean():>8.1f}{requests.mean():>10.1f}{loss.mean():>11.3f}"
-        each = "   by training: " + ", ".join(f"{one:.1f}" for one in savings.mean(axis=1)) if len(contenders) > 1 else ""
-        print(f"{name:<40}{means}{saves.mean:>8.1f}  {interval:<16}{saves.mean / most:>12.0%}{each}", flush=True)
+class Savings:
+    """Prints rows of the table: savings against `fixed`, paired by episode."""
+
+    def __init__(self, episodes: Episodes, fixed: Contender) -> None:
+        self._episodes = episodes
+        self._fixed = fixed
+        self._reference = episodes.run(fixed)
+
+    def show(self, name: str, *contenders: Contender, note: str = "") -> np.ndarray:
+        """Returns the saving in each episode.  Several contenders are trainings of one policy, and the interval includes their spread."""
+        runs = [self._reference if each is self._fixed else self._episodes.run(each) for each in contenders]
+        total, requests, loss = np.array(runs).transpose(1, 0, 2)
+        savings = self._reference.total - total
+        of_episodes: np.ndarray = savings.mean(axis=0)
+        saves = mean_interval(list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else [])
+        means = f"{total.shape[1]:>9}{total.mean():>8.0f}{requests.mean():>10.0f}{loss.mean():>11.3f}"
+        print(f"{name:<44}{means}{saves.mean:>8.1f}  {f'{saves.low:.1f} to {saves.high:.1f}':<16}{note}", flush=True)
+        return of_episodes
 
 
-def learned_rows(bundles: Sequence[Bundle], scenario: Scenario, fixed: Contender) -> dict[str, list[Contender]]:
-    policies = [BundlePolicy(bundle) for bundle in bundles]
-    taus = [TauControl(learned_rule(policy.bundle, scenario) or fixed.tau.spec, policy) for policy in policies]
-    return {
-        "learned": [Contender(fixed.policy, tau) for tau in taus],
-        "learned requests, best fixed tau": [Contender(policy, fixed.tau) for policy in policies],
-        "learned requests and tau": list(map(Contender, policies, taus)),
-    }
+def print_header(title: str) -> None:
+    print(f"\n{title:<44}{'episodes':>9}{'cost':>8}{'requests':>10}{'last loss':>11}{'saves':>8}  95 % interval", flush=True)
 
 
-def on_traces(scenario: Scenario, path: str) -> Scenario:
-    uplink = replace(scenario.topology.uplink, rate=TraceRate(path=path, direction="up"))
+def learned(bundle: Bundle, scenario: Scenario) -> Contender:
+    policy = BundlePolicy(bundle)
+    spec = learned_rule(bundle, scenario)
+    assert spec is not None, "the bundle must be trained beside a job"
+    return Contender(policy, TauControl(spec, policy))
+
+
+def on_traces(scenario: Scenario, path: str, tech: str) -> Scenario:
+    uplink = replace(scenario.topology.uplink, rate=TraceRate(path=path, tech=tech, direction="up"))
     return replace(scenario, topology=replace(scenario.topology, uplink=uplink))
 
 
-def main() -> None:
+def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds: Indices) -> None:
+    """What knowing the future saves, and how much of it is luck."""
+    print_header("tau, knowing the future")
+    constant, schedule = hindsight(scenario, profile, fixed, seeds, (1.0,))
+    exact = Savings(Episodes(scenario, profile, seeds), fixed)
+    exact.show("best tau of each episode, in hindsight", constant)
+    whole = exact.show("best schedule in hindsight", schedule)
+    other = Savings(Episodes(scenario, profile, seeds, paces=OTHER_PACES), fixed)
+    other.show("that schedule, at other paces", schedule)
+    _, forecast = hindsight(scenario, profile, fixed, seeds, FORECAST_PACES)
+    most = Savings(Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show("best schedule of a forecast", forecast)
+    least = other.show("that schedule, at other paces", forecast)
+    for word, left in (("at least", most), ("at most", least)):
+        luck = saving_interval(list(left[:, None]), list(whole[:, None]))
+        if luck is not None:
+            print(f"lucky timing is {word} {luck.mean:.0%} of the saving in hindsight ({luck.low:.0%} to {luck.high:.0%})", flush=True)
+
+
+def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]) -> None:
+    """Each episode on live nodes, and its cost in the simulator.  The queue price decides the requests."""
+    catalogue = catalogued(scenario, profile)
+    policy = QueuePrice(catalogue)
+    columns = ("seed", "cost", "requests", "last loss", "rounds", "mean tau", "missed", "fallbacks", "simulated")
+    print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
+    with (
+        cost_model_file(catalogue) as path,
+        closing(launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(path))) as system,
+    ):
+        for name, seed in schedule_turns(list(taus), seeds):
+            tau = taus[name]
+            ruled = WithTau(name=name, policy=policy, tau=tau.spec, rule=tau.rule)
+            episode = run_episode(system, ruled, seed, num_requests=scenario.num_requests)
+            job, outcomes = episode.job, episode.outcomes
+            assert job is not None
+            requests = sum(cost(scenario.objective, outcome) for outcome in outcomes)
+            total = requests + scenario.objective.loss_drop * job.final_loss
+            missed = np.mean([OutcomeQuantities(outcome).miss for outcome in outcomes])
+            fallbacks = np.mean([outcome.decided_by == "fallback" for outcome in outcomes])
+            simulated = Episodes(scenario, profile, np.array([seed])).run(Contender(policy, tau)).total[0]
+            print(
+                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}{job.num_rounds:>10}"
+                f"{job.num_steps / max(job.num_rounds, 1):>10.1f}{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
+                flush=True,
+            )
+
+
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenario", nargs="?", default="rush-hours")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a key of the scenario")
     parser.add_argument("--profile", type=Path, help="default: any that fits, or a new one")
     parser.add_argument("--traces", nargs=2, metavar=("KNOWN", "NEW"), help="files with measured uplinks")
+    parser.add_argument("--tech", default="", help="use only the traces with this `tech`")
     parser.add_argument("--bundle", type=Path, action="append", default=[], help="a policy of `drlctl train`; may be repeated")
-    parser.add_argument("--trainings", type=int, default=3, help="number of policies to train if no bundle is given")
-    parser.add_argument("--episodes", type=int, default=200)
-    parser.add_argument("--real", type=int, default=0, metavar="EPISODES", help="repeat so many episodes with real training")
-    options = parser.parse_args()
-    scenario, profile = ensure_pair(load_scenario(options.scenario, settings=options.set), path=options.profile)
-    known = with_queue_factors(on_traces(scenario, options.traces[0]) if options.traces else scenario, profile)
-    new = on_traces(known, options.traces[1]) if options.traces else known
+    parser.add_argument("--trainings", type=int, default=1, help="number of policies to train if no bundle is given")
+    parser.add_argument("--out", type=Path, default=Path("runs/tau"), help="folder of these trainings")
+    parser.add_argument("--episodes", type=int, default=512)
+    parser.add_argument("--hindsight", type=int, default=24, metavar="EPISODES", help="search so many of them in hindsight")
+    parser.add_argument("--real", type=int, default=0, metavar="EPISODES", help="repeat so many of them with real training")
+    parser.add_argument("--live", type=int, nargs="+", default=[], metavar="SEED", help="episodes of evaluation.num_requests on live nodes")
+    return parser.parse_args()
 
-    tuner, queue_price = TauTuner(known, profile), QueuePrice(catalogued(known, profile))
-    rows = {name: [Contender(queue_price, tune(tuner))] for name, tune in TUNED_TAUS.items()}
-    print("\n".join(f"{name}: {contender.tau}" for name, (contender,) in rows.items()), flush=True)
-    rows |= {name: [contender] for name, contender in hindsight(new, profile, rows[FIXED][0], options.episodes).items()}
-    bundles = [load_bundle(path) for path in options.bundle]
-    for seed in range(0 if bundles else options.trainings):
-        with tempfile.TemporaryDirectory() as folder:
-            bundles.append(train(known, profile, seed=seed, out_dir=Path(folder)).bundle)
-    learned = learned_rows(bundles, known, rows[FIXED][0]) if bundles else {}
-    print_table("With the convergence model", Episodes(new, profile, options.episodes), rows | learned)
+
+def main() -> None:
+    options = parse_options()
+    scenario, profile = ensure_pair(load_scenario(options.scenario, settings=options.set), path=options.profile)
+    known = with_queue_factors(on_traces(scenario, options.traces[0], options.tech) if options.traces else scenario, profile)
+    new = on_traces(known, options.traces[1], options.tech) if options.traces else known
+
+    trained = (train(known, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle for seed in range(options.trainings))
+    agents = [learned(bundle, known) for bundle in [load_bundle(path) for path in options.bundle] or trained]
+    tuner = TauTuner(known, profile)
+    rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
+    ruled = partial(Contender, QueuePrice(catalogued(known, profile)))
+    fixed = ruled(rules[FIXED])
+
+    def show_policies(title: str, profile: Profile, num_episodes: int, names: Sequence[str]) -> Savings:
+        print_header(title)
+        table = Savings(Episodes(new, profile, FIRST_SEED + np.arange(num_episodes)), fixed)
+        for name in names:
+            table.show(name, fixed if name == FIXED else ruled(rules[name]), note=str(rules[name]))
+        if agents:
+            table.show("learned", *[ruled(agent.tau) for agent in agents])
+        return table
+
+    if options.episodes:
+        table = show_policies("tau", profile, options.episodes, list(rules))
+        if agents:
+            table.show("learned, and it decides the requests too", *agents)
+        assert known.job is not None
+        taus = known.job.taus
+        row = taus.index(fixed.tau.spec.tau)
+        for tau in taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]:  # on other traces, another fixed tau may be the best
+            table.show(f"fixed tau {tau}", ruled(TauControl(fixed_tau(known.fit, tau))))
+    if options.hindsight:
+        show_hindsight(new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))
     if options.real:
-        real = Episodes(new, with_real_training(profile, new.fit), min(options.real, options.episodes))
-        print_table("With real training", real, rows | dict(list(learned.items())[:1]))
+        show_policies("tau, with real training", with_real_training(profile, new.fit), options.real, [FIXED, "threshold tau"])
+        show_policies("the same episodes with the model", profile, options.real, [FIXED, "threshold tau"])
+    if options.live:
+        live = rules | ({"learned": agents[0].tau} if agents else {})
+        show_live(for_evaluation(new), profile, live, options.live)
 
 
 if __name__ == "__main__":

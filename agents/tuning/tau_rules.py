@@ -26,6 +26,8 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
 """In the compiled and in the event-driven simulator."""
 STEPS = (1, -1, 2, -2)
 """Moves along a row.  Those of two places cross values that cost alike."""
+PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
+"""The bound of Wang et al. grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
 
 
 def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> list[Any]:
@@ -69,8 +71,8 @@ class TauTuner:
         def control(phi: float, budget_s: float) -> TauControl:
             return TauControl(msgspec.structs.replace(adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
 
-        phis = [10.0**power for power in range(-20, 0)]
-        return self._search(control, [phis, [self._episode_s * factor for factor in (0.5, 1, 4)]], [12, 2])
+        budgets_s = [self._episode_s * 2.0**power for power in range(-2, 7)]
+        return self._search(control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
 
     def decreasing(self) -> TauControl:
         """AdaComm with the best first tau and interval."""
