@@ -11,10 +11,12 @@ import msgspec
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
+from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
+from drlctl.serving.route_map import losses, route_map
 from drlctl.serving.site.folder import NODE_NAME, machine_dir, site_dir
 from drlctl.serving.site.machine import read_machine
 from drlctl.system.state import STATE_NAME, find_running, read_state, state_path
@@ -38,6 +40,8 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     """By name.  A process that was given by its address and does not answer has the address as its name."""
     problems: tuple[str, ...]
     """What does not work, the worst first."""
+    routes: RouteMap = RouteMap()
+    """Which devices use which edges.  If it comes from the controller, it counts the requests of the last 10 s."""
 
     @property
     def nodes(self) -> dict[str, StatusReport]:
@@ -129,12 +133,15 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         if isinstance(report, ControllerReport) and report.reload_error
     ]
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
+    routes = _routes(named)
     return SystemStatus(
         processes=named,
+        routes=routes,
         problems=(
             *down,
             *upgrades,
             *lost,
+            *(sentence for edge, sentence in losses(routes).items() if edge not in silent),
             *_other_versions(named),
             *stopping,
             *refused,
@@ -146,6 +153,14 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
             *(f"and {rest} more with drift" for report in controllers if (rest := report.num_drifting - len(report.drift)) > 0),
         ),
     )
+
+
+def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
+    """The map of the devices that were asked, unless a controller knows more."""
+    routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
+    asked = route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
+    told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
+    return max(asked, *told, RouteMap(), key=lambda each: each.num_devices)
 
 
 def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
@@ -203,7 +218,7 @@ def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:
     processes = {
         name: _recent(report, earlier.get(name)) if isinstance(report, StatusReport) else report for name, report in now.processes.items()
     }
-    return SystemStatus(processes=processes, problems=now.problems)
+    return SystemStatus(processes=processes, problems=now.problems, routes=_routes(processes))
 
 
 def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
@@ -215,8 +230,10 @@ def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
         msgspec.structs.replace(one, num_requests=one.num_requests - counted.get(msgspec.structs.replace(one, num_requests=0), 0))
         for one in now.decisions
     ]
+    sent = {route.edge: route.num_sent for route in before.routes}
     return msgspec.structs.replace(
         now,
+        routes=tuple(msgspec.structs.replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
         counters={name: number - before.counters.get(name, 0) for name, number in now.counters.items()},
         decisions=tuple(one for one in decisions if one.num_requests),
         latencies=_growth(now.latencies, before.latencies) if now.latencies is not None and before.latencies is not None else now.latencies,

@@ -11,23 +11,31 @@ from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, RolloutView, StatusReport
+from drlctl.runtime.messages.route_map import IN_USE, SILENT, RouteMap
+from drlctl.serving.route_map import grouped, label_of
 from drlctl.system.status import Silent, SystemStatus
 
+FEW_DEVICES = 4
+"""More devices are shown in groups."""
+LABEL_CHARS = 24
 SHOWN_DECISIONS = 8
 SHOWN_DIGITS = 12
 """First digits of a bundle's digest."""
 
 
 def print_status(status: SystemStatus, file: TextIO, since: str = "since the start") -> None:
-    """Print what is wrong, then nodes, links, decisions and the controller.  `since`: the time in which requests were counted."""
+    """Print what is wrong, then nodes, links, routes, decisions and the controller.  `since`: the time in which requests were counted."""
     nodes = list(status.nodes.values())
     devices = [node for node in nodes if node.tier == "device"]
     _print_text(status.problems or ["everything works"], file)
-    for grid in (_nodes(status), _links(nodes)):
+    has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
+    for grid in (_nodes(status), _links(nodes, has_map=has_map), *([_edge_grid(status.routes)] if has_map else [])):
         if grid.rows:
             _print_text([""], file)
             print_grid(grid, file)
-    if edges := [line for node in nodes for line in _edges(node)]:
+    if has_map:
+        _print_text(["", *_route_lines(status.routes)], file)
+    if edges := [line for node in nodes for line in _edges(node, is_alone=status.routes.num_devices <= 1)]:
         _print_text(["", *edges], file)
     if contents := [*_loaded(status), *_software(status)]:
         _print_text(["", *contents], file)
@@ -54,12 +62,46 @@ def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:
     return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
 
 
-def _edges(node: StatusReport) -> list[str]:
-    """The edge that a device uses, then the others that it knows; or where the service of an edge is."""
+def _edge_grid(routes: RouteMap) -> Grid:
+    """Each edge as the devices see it, with its share of the requests that go to edges."""
+    total = sum(edge.seen.num_sent for edge in routes.edges)
+    rows = [
+        (
+            _clipped(edge.seen.edge),
+            "LOST" if edge.seen.state == SILENT else edge.seen.state if len(edge.seen.state) <= len("stopping") else "unusable",
+            str(edge.num_devices),
+            f"{edge.seen.num_sent / total:.0%}" if total else "-",
+            f"{edge.speed:.0%}" if edge.speed else "-",
+            str(edge.seen.cores or "-"),
+            _time(edge.seen.backlog_s) if edge.seen.cores else "-",
+            f"{edge.seen.rate_bytes_per_s / 1e6:.3g}" if edge.seen.rate_bytes_per_s else "-",
+        )
+        for edge in routes.edges
+    ]
+    return Grid(header=("edge", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
+
+
+def _route_lines(routes: RouteMap) -> list[str]:
+    """A line for each group of devices, with the share of its requests that each edge gets."""
+    lines = []
+    for group in routes.groups:
+        total = sum(group.sent.values())
+        used = [f"{edge} {number / total:.0%}" if total else edge for edge, number in group.sent.items()]
+        lines.append(f"{group.label} -> {', '.join(used) or 'no edge'}" + (f"; LOST: {', '.join(group.lost)}" if group.lost else ""))
+    rest = routes.num_devices - sum(group.num_devices for group in routes.groups)
+    return [*lines, f"{rest} more devices have other routes"] if rest else lines
+
+
+def _clipped(label: str) -> str:
+    return label if len(label) <= LABEL_CHARS else f"{label[: LABEL_CHARS - 13]}...{label[-10:]}"
+
+
+def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
+    """The addresses of the edges that a device knows, if it is the only one; or where the service of an edge is."""
     lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"] if node.moved_to else []
-    for edge in sorted(node.edges, key=lambda edge: edge.state != "in use"):
+    for edge in sorted(node.edges, key=lambda edge: edge.state != IN_USE) if is_alone else ():
         which = f"{edge.name or 'an edge'} at {split_address(edge.address)[0]}"
-        lines.append(f"{node.name} uses {which}" if edge.state == "in use" else f"{node.name} knows {which}: {edge.state}")
+        lines.append(f"{node.name} uses {which}" if edge.state == IN_USE else f"{node.name} knows {which}: {edge.state}")
     return lines
 
 
@@ -69,7 +111,7 @@ def _loaded(status: SystemStatus) -> list[str]:
     holders: dict[str, list[str]] = {}
     for name, node in nodes.items():
         holders.setdefault(", ".join(node.loaded) or "no model", []).append(name)
-    return [f"in memory of {', '.join(names)}: {loaded}" for loaded, names in holders.items()]
+    return [f"in memory of {_listed(names)}: {loaded}" for loaded, names in holders.items()]
 
 
 def _software(status: SystemStatus) -> list[str]:
@@ -84,16 +126,31 @@ def _software(status: SystemStatus) -> list[str]:
     runners: dict[str, list[str]] = {}
     for name, version in (told | {name: report.software for name, report in answers.items()}).items():
         runners.setdefault(version, []).append(name)
-    return [f"drlctl on {', '.join(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+    return [f"drlctl on {_listed(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(map(label_of, grouped(names)) if len(names) > 2 * FEW_DEVICES else names)
 
 
 def _nodes(status: SystemStatus) -> Grid:
     """Queue, memory and requests of each node, then of tiers that only a node below has told about."""
-    rows = [_node_row(name, node.telemetry[0], node.counters, node.stopping) for name, node in status.nodes.items()]
+    nodes = status.nodes
+    devices = [name for name, node in nodes.items() if node.tier == "device"]
+    groups = grouped(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
+    groups += [[name] for name in nodes if name not in devices]
+    rows = [_group_row(label_of(names), [nodes[name] for name in names]) for names in groups]
     rows += [_node_row(tier, seen, None, False) for tier, seen in _told(status).items()]
     silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
     rows += [(name, "REFUSED" if report.is_other_version else "DOWN", *["-"] * 5) for name, report in silent.items()]
     return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
+
+
+def _group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, ...]:
+    """The requests of all these nodes, and the state of the one with the longest backlog."""
+    counters = sum((Counter(node.counters) for node in nodes), Counter[str]())
+    busiest = max((node.telemetry[0] for node in nodes), key=lambda telemetry: telemetry.backlog_s)
+    return _node_row(label, busiest, counters, any(node.stopping for node in nodes))
 
 
 def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
@@ -109,8 +166,8 @@ def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | No
     )
 
 
-def _links(nodes: Sequence[StatusReport]) -> Grid:
-    """The link from each node to the one above, then those that only a node below has told about."""
+def _links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
+    """The link from each node to the one above, then those that only a node below has told about.  A map of routes has the uplinks."""
     asked = {node.tier for node in nodes}
     rows = []
     for node in nodes:
@@ -118,10 +175,14 @@ def _links(nodes: Sequence[StatusReport]) -> Grid:
         for index, (link, lower, upper) in enumerate(zip(node.links, tiers, tiers[1:], strict=False)):
             if index and lower in asked:
                 break
+            if has_map and lower == "device":
+                continue
+            home = node.routes[0].edge if node.routes else "edge"
+            names = {"edge": home, node.tier: node.name}
             state = "up" if len(node.telemetry) > index + 1 else "DOWN"
             rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
             way = f"{link.outstanding_bytes / 1e3:.3g} kB"
-            rows.append((f"{lower if index else node.name} to {upper}", state, rate, _time(link.delay_s), way))
+            rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _time(link.delay_s), way))
     return Grid(header=("link", "state", "rate", "delay", "on the way"), rows=tuple(rows))
 
 
@@ -177,8 +238,11 @@ def _holdings(rollout: RolloutView) -> Grid:
 
 def _controllers(status: SystemStatus) -> list[str]:
     """The bundles with which devices decide, then the controller with its bundle and its counts."""
-    policies = {name: node.policy.digest for name, node in status.nodes.items() if node.policy is not None}
-    lines = [f"{name}  decides itself, with bundle {digest[:SHOWN_DIGITS]}" for name, digest in policies.items() if digest]
+    policies = {name: node.policy.digest for name, node in status.nodes.items() if node.policy is not None and node.policy.digest}
+    lines = [
+        f"{label_of(names)}  {'decide themselves' if names[1:] else 'decides itself'}, with bundle {policies[names[0]][:SHOWN_DIGITS]}"
+        for names in grouped(policies, policies.get)
+    ]
     for name, report in status.processes.items():
         if isinstance(report, ControllerReport):
             digest = f" ({report.digest[:SHOWN_DIGITS]})" if report.digest else ""

@@ -7,6 +7,7 @@ import msgspec
 from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version, check_request_id
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
+from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
@@ -203,6 +204,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     upgrades: tuple[str, ...] = ()
     """For each process of another version that it does not understand, a sentence that says which to upgrade."""
     release: ReleaseView = ReleaseView()
+    routes: RouteReports = ()
+    """Device only."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -244,3 +247,5 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The same for `drift`."""
     limits: tuple[str, ...] = ()
     """Why it has lately not followed all devices, as sentences."""
+    routes: RouteMap = RouteMap()
+    """Of all its devices, with their recent requests."""

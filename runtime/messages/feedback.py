@@ -6,9 +6,10 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Name, Reason, Software, Status
+from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
+from drlctl.runtime.messages.route_map import RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observation
 
 MAX_ENDED = 32
@@ -46,7 +47,8 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_comparable: bool
     """Whether it ran as predictions assume: decided once, and without cache, batch, neighbour or loading of a model."""
     correct: bool | None = None
-    """As in the Outcome."""
+    """As in the Outcome, like the next."""
+    route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
 
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:
@@ -85,6 +87,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether the next report may take IDLE_PERIOD_S."""
     software: Software = ""
     release: ReleaseView = ReleaseView()
+    routes: RouteReports = ()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -15,6 +15,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.messages import DecisionOrigin, Ended
 from drlctl.serving.decisions import LoadedPolicy
 
+RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
 """The figures have a point for each step, and go back so far."""
 MAX_REQUESTS = 2000
@@ -139,6 +140,13 @@ class History:
     def note(self, text: str, device: str = "") -> None:
         """An event has happened.  `device`: the one that has caused it, if any."""
         self.events.add(device, Event(self.clock(), text))
+
+    def recent(self) -> tuple[list[Request], float]:
+        """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time that they cover."""
+        now_s = self.clock()
+        latest = self.latest.copy()
+        recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S) if len(latest) == latest.maxlen else RECENT_S
+        return list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))), recent_s
 
     def points(self) -> list[Point]:
         """The finished steps that had requests."""

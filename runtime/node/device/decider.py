@@ -36,12 +36,14 @@ from drlctl.runtime.messages import (
     StartEpisode,
     client_of,
 )
+from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Instruction, Received, Send
+from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
 from drlctl.runtime.protocol.reports.feedback import Feedback, ended_of
 
@@ -94,7 +96,9 @@ class Decider:
         fallback: Fallback | None,
         budget_s: float,
         max_retries: int,
+        edges: EdgeChoice | None = None,
     ) -> None:
+        self._edges = edges
         self.fallback = fallback
         self.policies = Policies(node.releases)
         self._node = node
@@ -316,12 +320,21 @@ class Decider:
             request = self._awaiting(request_id)
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 out += self.on_missed(request_id, "decision_timeouts")
-        if is_idle and self._reported != (state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view)):
+        if is_idle and self._reported != (
+            state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view, self._route_states(at_s))
+        ):
             self._reported = state
             self.report_at(at_s)
         while self._feedback is not None and self._feedback.is_due(at_s):
             out += self._report(self._feedback, at_s, is_idle=is_idle)
         return out
+
+    def _routes(self, at_s: float) -> tuple[RouteReport, ...]:
+        """Only a controller reads them."""
+        return self._edges.reports(at_s) if self._edges is not None and self._controller else ()
+
+    def _route_states(self, at_s: float) -> list[tuple[str, str]]:
+        return [(route.edge, route.state) for route in self._routes(at_s)]
 
     def _report(self, feedback: Feedback, at_s: float, *, is_idle: bool) -> list[Send]:
         ended, origins = feedback.take(at_s, is_idle=is_idle)
@@ -337,6 +350,7 @@ class Decider:
             is_idle=is_idle,
             software=now.software,
             release=now.release,
+            routes=self._routes(at_s),
         )
         for policy in self.policies.held:
             policy.fallback.read(report, at_s)

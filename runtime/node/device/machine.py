@@ -88,7 +88,7 @@ class DeviceMachine:
         self._is_idle = False
         self.intake = Intake(node, topology.max_in_flight, streams)
         self.observer = Observer(node, topology, self.requests, self._radio)
-        self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight)
+        self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges)
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
@@ -402,4 +402,5 @@ class DeviceMachine:
             drift=self.decider.drift,
             policy=self.decider.view,
             edges=self._edges.views() if self._edges is not None else (),
+            routes=self._edges.reports(at_s) if self._edges is not None else (),
         )

@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, EdgeView, Leaving, Offer, OfferQuery
+from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, RouteReport
 from drlctl.runtime.protocol.events import Announced, Connect, ConnectionChanged, Instruction, Note, Received, Send, Tick
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
@@ -27,12 +28,9 @@ MAX_UNANSWERED = 3
 """Questions without an answer after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
 """An offer, or a question for one, that is older than this no longer shows that its sender is there."""
-MAX_EDGES = 32
-"""Most edges that a device knows. It has a socket for each."""
 MAX_NOTED = 100
 """Most unusable edges that are logged. Anybody can announce more, and could fill the disk."""
 SMALL_WORK_S = 1e-3
-SILENT = "does not answer"
 UNTRUSTED = "its key lacks the role edge"
 
 
@@ -297,12 +295,38 @@ class EdgeChoice:
             for edge in self._peers.by_name.values()
         )
 
+    def reports(self, at_s: float) -> tuple[RouteReport, ...]:
+        """The edges that have ever answered, the home edge first. One with several addresses has the report of the best."""
+        routes = self._peers.routes
+        others = sorted(self._peers.by_name.values(), key=lambda edge: not edge.answers)
+        best: dict[str, Peer] = {}
+        for edge in (*routes, *others):
+            if edge.offer is not None:
+                best.setdefault(edge.label[:MAX_NAME_CHARS], edge)
+        return tuple(self._report(name, edge, at_s) for name, edge in best.items())[:MAX_EDGES]
+
+    def _report(self, name: str, edge: Peer, at_s: float) -> RouteReport:
+        state = self._state(edge)[:MAX_NAME_CHARS]
+        nodes = edge.connection.telemetry(at_s) if state == IN_USE else edge.offer.load.nodes if edge.offer and edge.answers else ()
+        if not nodes:
+            return RouteReport(edge=name, state=state, num_sent=edge.num_sent)
+        return RouteReport(
+            edge=name,
+            state=state,
+            slowdown=nodes[0].time_factor * (nodes[0].slowdown(next(iter(self._versions.values()), "")) or 0.0),
+            cores=nodes[0].cores,
+            backlog_s=nodes[0].backlog_s,
+            rate_bytes_per_s=edge.connection.estimate.rate_bytes_per_s if state == IN_USE else 0.0,
+            reaches_cloud=len(nodes) > 1,
+            num_sent=edge.num_sent,
+        )
+
     def _state(self, edge: Peer) -> str:
         if edge in self._peers.routes and edge.connection.takes_work:
-            return "in use"
+            return IN_USE
         if not edge.answers:
             return SILENT if edge.is_trusted else UNTRUSTED
-        return self._refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else "ready")
+        return self._refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else READY)
 
 
 def _answer_s(edge: Peer) -> float:

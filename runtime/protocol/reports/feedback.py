@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from drlctl.runtime.messages import IDLE_PERIOD_S, DecisionOrigin, Ended, Outcome
+from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, DecisionOrigin, Ended, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 
@@ -76,6 +76,7 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
         link_bytes=(outcome.link_bytes[0], max(0, outcome.link_bytes[1])),
         is_comparable=is_decided_once and not is_special,
         correct=outcome.correct,
+        route=outcome.route[:MAX_NAME_CHARS],
     )
 
 

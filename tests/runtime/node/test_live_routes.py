@@ -50,6 +50,9 @@ def test_requests_take_the_best_route_that_is_there(digits_model: Path, context:
         nodes.processes["fast"].signal(signal.SIGKILL)
         wait_for("slow", "far")
         assert {answer().route for _ in range(3)} <= {"slow", "far"}
+        reported = {route.edge: route for route in device.status().routes}
+        assert (reported["fast"].state, reported["fast"].num_sent >= 3) == ("does not answer", True)
+        assert reported["slow"].slowdown == pytest.approx(3 * reported["far"].slowdown)
         nodes.restart("fast")
         wait_for("slow", "fast", "far")
         wait_until(lambda: answer().route == "fast", "the fast edge again")

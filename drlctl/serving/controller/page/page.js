@@ -44,6 +44,7 @@ const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
 const small = (text) => html("small", "", text);
 const meter = (share) => styled(html("div", "meter"), { share: `${Math.min(share, 1) * 100}%` });
 const choice = ({ place, detail }) => html("span", "", `${place} `, small(detail));
+const via = ({ route }) => route && snapshot.routes.edges.length > 1 && small(`, via ${route}`);
 const notice = (kind, title, text) => html("p", `notice ${kind}`, html("b", "", `${title} `), text);
 
 // ---------------------------------------------------------------- state
@@ -55,16 +56,18 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, faults: own, drifts, rollout, recent }) {
+function drawState({ devices, faults: own, drifts, losses, rollout, recent }) {
   const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
   const faults = [...own.map((text) => `${text}.`), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
+    losses.length && notice("warn", "Lost edge.", losses.map(sentence).join(" ")),
     drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   if (faults.length) showState("bad", "Fault", notices);
   else if (!devices.length) showState("warn", "No device", notices);
+  else if (losses.length) showState("warn", "Lost edge", notices);
   else if (drifts.length) showState("warn", "Drift", notices);
   else if (recent && recent.num_missed > 0.05 * recent.num_requests) showState("warn", "Missing deadlines", notices);
   else showState("", "Healthy", notices);
@@ -97,7 +100,7 @@ function node(device, tier, index) {
   const [kind, label] = condition(device, tier, index);
   const seen = device.nodes[index];
   return html("div", `node ${kind}`,
-    html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), index ? tier : device.name),
+    html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), [device.name, device.edge, tier][index]),
     html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
     meter(device.busy[index]),
     seen && small(device.is_idle && !index ? "idle: reports once a minute" : `${seen.num_waiting} waiting, backlog ${time(seen.backlog_s)}`),
@@ -127,6 +130,39 @@ function drawTopology({ devices, num_devices, num_faulty, num_drifting }) {
   if (!device) return fill("#topology", html("p", "soft", "No device reports. Let one join the site, or start one with this controller's address as --controller."));
   const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);
   fill("#topology", node(device, "device", 0), above);
+}
+
+// A RouteReport arrives as an array.
+const unpacked = ({ seen: [name, state, , cores, backlogS, bytesPerS, reachesCloud, numSent], ...rest }) =>
+  ({ name, state, cores, backlogS, bytesPerS, reachesCloud, numSent, ...rest });
+
+function edgeBox({ name, state, cores, backlogS, bytesPerS, numSent, speed, num_devices }, total) {
+  const isLost = state === "does not answer";
+  const facts = [speed && `speed ${percent(speed)}`, cores && `${cores} core${cores > 1 ? "s" : ""}, backlog ${time(backlogS)}`,
+    bytesPerS && `uplink ${rate(bytesPerS)}`, num_devices && `${num_devices} device${num_devices > 1 ? "s" : ""}`];
+  return html("div", `box ${isLost ? "bad" : ""}`, html("b", "", name), total && percent(numSent / total),
+    state !== "in use" && html("span", "pill", isLost ? "lost" : state), small(present(facts).join(" · ")), meter(numSent / (total || 1)));
+}
+
+// Three columns of boxes with equal heights, and the lines between them.
+function drawRoutes({ routes: { edges: mapped, groups, num_devices } }) {
+  const edges = mapped.map(unpacked);
+  find("#map").hidden = !edges.length || (edges.length < 2 && num_devices < 2);
+  const names = edges.map(({ name }) => name);
+  const total = edges.reduce((sum, { numSent }) => sum + numSent, 0);
+  const middle = (index, number) => (index + 0.5) / number;
+  const line = (from, to, share, kind = "") => svg("path", { d: `M0 ${from}C0.5 ${from} 0.5 ${to} 1 ${to}`, "stroke-width": 1 + 16 * share, class: kind });
+  const lines = (paths) => svg("svg", { viewBox: "0 0 1 1", preserveAspectRatio: "none" }, ...paths);
+  const uplinks = groups.flatMap(({ sent, lost }, row) => [...new Set([...Object.keys(sent), ...lost])].map((name) => {
+    const ends = [middle(row, groups.length), middle(names.indexOf(name), names.length)];
+    return lost.includes(name) ? line(...ends, 0, "bad") : line(...ends, sent[name] / (total || 1));
+  }));
+  const wans = edges.flatMap(({ reachesCloud }, row) => (reachesCloud ? [line(middle(row, edges.length), 0.5, 0)] : []));
+  const rest = num_devices - groups.reduce((sum, group) => sum + group.num_devices, 0);
+  const box = (text, more) => html("div", "box", html("b", "", text), more && small(more));
+  fill("#routes",
+    html("div", "", groups.map(({ label }, row) => box(label, rest && row === groups.length - 1 && `not shown: ${rest} more devices`))),
+    lines(uplinks), html("div", "", edges.map((edge) => edgeBox(edge, total))), wans.length && [lines(wans), html("div", "", box("cloud"))]);
 }
 
 // ---------------------------------------------------------------- charts
@@ -202,7 +238,7 @@ function drawRequests() {
   const filter = find("#filter").value;
   const rows = snapshot[filter].map((row) => {
     const result = row.status === "ok" ? time(row.latency_s) : html("span", "bad", row.status.replace("_", " "));
-    const button = html("button", "", small(clock(row.at_s)), choice(row.choice), result);
+    const button = html("button", "", small(clock(row.at_s)), html("span", "", choice(row.choice), via(row)), result);
     button.value = row.number;
     button.ariaPressed = row.number === chosenNumber;
     button.onclick = () => explain(row.number).then(() => find("#why").scrollIntoView({ block: "nearest" }));
@@ -254,7 +290,7 @@ function drawExplanation({ request, decider, deadline_s, parts_s, observation, c
   const isOk = request.status === "ok";
   const result = isOk ? `Answered in ${time(request.latency_s)}` : `No answer (${request.status.replace("_", " ")})`;
   fill("#why",
-    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, decided by `, html("b", "", decider),
+    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, ${request.route && `sent to ${request.route}, `}decided by `, html("b", "", decider),
       `. ${result}; the deadline was ${time(deadline_s)}.`),
     observation && html("p", "soft", observed(observation, request.device)),
     decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request measured an unused tier."),
@@ -287,7 +323,7 @@ function draw() {
   document.body.classList.remove("offline");
   fill("#subject", `Model ${snapshot.model} · policy ${snapshot.policy}`);
   fill("#trained", snapshot.trained_for.length && `The policy was trained for ${snapshot.trained_for.join(" · ")}.`);
-  for (const drawPart of [drawState, drawTopology, drawCharts, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawRoutes, drawTopology, drawCharts, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();

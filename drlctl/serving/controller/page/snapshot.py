@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -12,11 +11,13 @@ import msgspec
 from drlctl.envs.cost.model import CostModel
 from drlctl.experiments.running.placement import placement
 from drlctl.runtime.messages import IDLE_PERIOD_S, TIERS, Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
+from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
 from drlctl.serving.controller.roster import ReportingDevice
+from drlctl.serving.controller.summary import routes_of
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.route_map import losses
 
-RECENT_S = 10.0
 SHOWN_REQUESTS = 10
 SHOWN_DECISIONS = 6
 SHOWN_DEVICES = 20
@@ -39,15 +40,17 @@ class RequestRow(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     device: str
     choice: DecisionText
+    route: str
     status: Status
     latency_s: float
     cost: float
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
-    """A device, and the links and tiers above it."""
+    """A device, and the links and tiers on the route through its home edge."""
 
     name: str
+    edge: str
     emulated: bool
     is_idle: bool
     nodes: tuple[NodeTelemetry, ...]
@@ -74,6 +77,9 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     num_devices: int
     num_faulty: int
     num_drifting: int
+    routes: RouteMap
+    losses: list[str]
+    """Sentences about edges that do not answer."""
     recent: Point | None
     recent_s: float
     decisions: list[tuple[DecisionText, int]]
@@ -94,9 +100,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     now_s = history.clock()
     requests = history.requests.entries()[::-1]
     model = loaded.cost_model
-    latest = history.latest.copy()
-    recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S) if len(latest) == latest.maxlen else RECENT_S
-    recent = list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest)))
+    recent, recent_s = history.recent()
     by_device: dict[str, list[Request]] = {}
     for request in recent:
         by_device.setdefault(request.device, []).append(request)
@@ -108,6 +112,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     drifts = [part.describe() + (f" (seen by {name})" if len(drift) > 1 else "") for name, parts in drifting.items() for part in parts]
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
     shown = _worst(devices, [*list(faults)[: SHOWN_DEVICES // 2], *drifting, *faults, *(name for name, _ in misses.most_common())])
+    routes = routes_of(supervisor, recent)
     return Snapshot(
         at_s=now_s,
         model=model.model,
@@ -120,6 +125,8 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         num_devices=len(devices),
         num_faulty=len(faults),
         num_drifting=len(drifting),
+        routes=routes,
+        losses=list(losses(routes).values())[:SHOWN_SENTENCES],
         recent=point_of(recent) if recent else None,
         recent_s=recent_s,
         decisions=[(choice_of(decision, model), number) for decision, number in decisions],
@@ -149,14 +156,18 @@ def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[Reportin
 
 def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
     cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
+    home = device.report.routes[0].edge if device.report.routes else ""
+    at_home = [request for request in requests if request.ended.route in ("", home) or not home]
+    by_tier = (requests, at_home, requests)
     return DeviceView(
         name=device.name,
+        edge=home or "edge",
         emulated=device.report.emulated,
         is_idle=device.report.is_idle,
         nodes=device.report.nodes,
         links=device.report.links,
-        busy=tuple(sum(request.ended.busy_s[tier] for request in requests) / span_s / cores[tier] for tier in range(3)),
-        sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in requests) / span_s for link in range(2)),
+        busy=tuple(sum(request.ended.busy_s[tier] for request in by_tier[tier]) / span_s / cores[tier] for tier in range(3)),
+        sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in at_home) / span_s for link in range(2)),
         drift=drift,
     )
 
@@ -168,6 +179,7 @@ def row_of(request: Request, cost_model: CostModel) -> RequestRow:
         at_s=request.at_s,
         device=request.device,
         choice=choice_of(request.ended.decision, cost_model),
+        route=request.ended.route,
         status=request.ended.status,
         latency_s=request.ended.latency_s,
         cost=request.cost,

@@ -21,6 +21,7 @@ from drlctl.experiments.studies.policies.figures.decisions import cuts, exits
 from drlctl.experiments.studies.policies.figures.latency import latency_breakdown, latency_distribution
 from drlctl.experiments.studies.policies.figures.learning import learning_curve
 from drlctl.experiments.studies.policies.figures.sizes import accuracy_by_bytes
+from drlctl.experiments.studies.policies.figures.topology import routes
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.files import read_json
 from drlctl.runtime.profiling.profile import load_profile
@@ -43,7 +44,16 @@ def run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records
         topology=folder.load_scenario().topology,
         profile=load_profile(folder.profile) if folder.profile.exists() else None,
     )
-    return [*summary_plots(data), *(live_plots(msgspec.structs.replace(data, summary=live or summary)) if records else ())]
+    of_records = msgspec.structs.replace(data, summary=live or summary)
+    caption = (
+        "Devices, edges and the cloud, with the time of the full model on each. A line is a route. In a live run, widths and"
+        " percentages are shares of the requests that the cheapest policy sent to edges."
+    )
+    return [
+        _plot(of_records, routes, "routes", "Nodes and routes", caption),
+        *summary_plots(data),
+        *(live_plots(of_records) if records else ()),
+    ]
 
 
 def _plot(data: PlotData, draw: Callable[[PlotData], Figure | None], name: str, title: str, caption: str) -> Plot:

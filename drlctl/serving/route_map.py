@@ -1,0 +1,102 @@
+"""The map of routes for `drlctl status` and the live page, from the reports of devices."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from statistics import median_low
+
+from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, MappedDevices, MappedEdge, RouteMap, RouteReport
+
+MOST_GROUPS = 16
+NAMED = 3
+"""Most kinds of nodes in a label."""
+_NUMBER = re.compile(r"(?<=\D)\d+$")
+
+
+def kind_of(name: str) -> str:
+    """A node's name without its number: `camera` for `camera-12`."""
+    return _NUMBER.sub("", name).rstrip("-_") or name
+
+
+def grouped(names: Iterable[str], key: Callable[[str], object] = kind_of) -> list[list[str]]:
+    """The names with equal keys, in the order of the first of each."""
+    groups = defaultdict(list)
+    for name in names:
+        groups[key(name)].append(name)
+    return list(groups.values())
+
+
+def label_of(names: Iterable[str]) -> str:
+    """Names in short, such as `48 x camera, phone`."""
+    kinds = grouped(names)
+    label = ", ".join(f"{len(same)} x {kind_of(same[0])}" if len(same) > 1 else same[0] for same in kinds[:NAMED])
+    return f"{label} and {sum(map(len, kinds[NAMED:]))} more" if kinds[NAMED:] else label
+
+
+def route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Mapping[str, int]]) -> RouteMap:
+    """`routes`: device -> its routes.  `sent`: device -> edge -> number of requests in the time of interest."""
+    seen = defaultdict[str, list[RouteReport]](list)
+    states: dict[str, frozenset[tuple[str, str]]] = {}
+    for device, own in routes.items():
+        states[device] = frozenset((route.edge, route.state) for route in own if route.state in (IN_USE, SILENT))
+        for route in own:
+            seen[route.edge].append(route)
+    names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (kind_of(edge), len(edge), edge))
+    total = _sum(sent, routes)
+    edges = [_combined(seen[name], total[name]) for name in names]
+    fastest = min((edge.slowdown for edge in edges if edge.slowdown), default=0.0)
+    groups = grouped(sorted(routes), lambda device: (kind_of(device), states[device]))
+    if len(groups) > MOST_GROUPS:
+        groups = sorted(grouped(sorted(routes), states.get), key=len, reverse=True)[:MOST_GROUPS]
+    return RouteMap(
+        edges=tuple(
+            MappedEdge(
+                seen=edge,
+                speed=fastest / edge.slowdown if edge.slowdown else 0.0,
+                num_devices=sum(route.state == IN_USE for route in seen[edge.edge]),
+            )
+            for edge in edges
+        ),
+        groups=tuple(_devices(group, names, dict(states[group[0]]), _sum(sent, group)) for group in groups),
+        num_devices=len(routes),
+    )
+
+
+def _sum(sent: Mapping[str, Mapping[str, int]], devices: Iterable[str]) -> Counter[str]:
+    total = Counter[str]()
+    for device in devices:
+        total.update(sent.get(device, {}))
+    return total
+
+
+def _combined(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
+    states = {route.state for route in routes}
+    state = next((best for best in (IN_USE, READY) if best in states), min(states))
+    agreeing = [route for route in routes if route.state == state]
+    return RouteReport(
+        edge=routes[0].edge,
+        state=state,
+        slowdown=median_low(route.slowdown for route in agreeing),
+        cores=median_low(route.cores for route in agreeing),
+        backlog_s=median_low(route.backlog_s for route in agreeing),
+        rate_bytes_per_s=median_low(route.rate_bytes_per_s for route in agreeing),
+        reaches_cloud=any(route.reaches_cloud for route in agreeing),
+        num_sent=num_sent,
+    )
+
+
+def _devices(names: Sequence[str], edges: Sequence[str], states: Mapping[str, str], sent: Counter[str]) -> MappedDevices:
+    return MappedDevices(
+        label=label_of(names),
+        num_devices=len(names),
+        sent={edge: sent[edge] for edge in edges if sent[edge] or states.get(edge) == IN_USE},
+        lost=tuple(edge for edge in edges if states.get(edge) == SILENT),
+    )
+
+
+def losses(routes: RouteMap) -> dict[str, str]:
+    """Edge that does not answer some devices -> a sentence about that."""
+    numbers = {edge.seen.edge: sum(group.num_devices for group in routes.groups if edge.seen.edge in group.lost) for edge in routes.edges}
+    return {edge: f"the edge {edge} does not answer {number} device{'s' * (number > 1)}" for edge, number in numbers.items() if number}

@@ -1,0 +1,67 @@
+"""The routes between devices and edges, for people: each device's report of them, and the map of all devices."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count, Name, NotNegative
+
+MAX_EDGES = 32
+"""Most edges that a device knows. It has a socket for each."""
+IN_USE, READY, SILENT = "in use", "ready", "does not answer"
+
+
+class RouteReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An edge as one device sees it. Figures that it does not know are 0."""
+
+    edge: Name
+    """As in `Outcome.route`."""
+    state: Name
+    """As in EdgeView."""
+    slowdown: NotNegative = 0.0
+    """Time of the full model there, over its reference time."""
+    cores: Count = 0
+    backlog_s: NotNegative = 0.0
+    rate_bytes_per_s: NotNegative = 0.0
+    """Of the link to the edge."""
+    reaches_cloud: bool = False
+    num_sent: Count = 0
+    """Requests since the device has started."""
+
+
+RouteReports = Annotated[tuple[RouteReport, ...], msgspec.Meta(max_length=MAX_EDGES)]
+"""Those of one device, its home edge first."""
+
+
+class MappedEdge(msgspec.Struct, frozen=True, kw_only=True):
+    """An edge as all devices see it."""
+
+    seen: RouteReport
+    """The best state, the median figures of the devices that see this state, and the requests of all."""
+    speed: NotNegative
+    """Of one core, relative to the fastest edge; 0 if it is unknown."""
+    num_devices: Count
+    """Devices that use it now."""
+
+
+class MappedDevices(msgspec.Struct, frozen=True, kw_only=True):
+    """Devices with the same routes."""
+
+    label: str
+    """Such as `phone` or `48 x camera`."""
+    num_devices: Count
+    sent: dict[str, Count]
+    """Edge that they use, or have sent requests to -> number of these."""
+    lost: tuple[str, ...]
+    """Edges that do not answer them."""
+
+
+class RouteMap(msgspec.Struct, frozen=True, kw_only=True):
+    """Which devices use which edges. Of very many edges or groups, it has those with the most devices."""
+
+    edges: tuple[MappedEdge, ...] = ()
+    groups: tuple[MappedDevices, ...] = ()
+    num_devices: Count = 0
+    """Also those that are in no group."""
