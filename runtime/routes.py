@@ -23,7 +23,7 @@ HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTING
 SMOOTHING = 0.1
 """Weight of the latest request in a moving average."""
 OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
-"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. A threefold change of one changed the cost by less than 2 %."""
+"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. Other values near them changed the cost by less than 2 %."""
 MOST_CLOUD_SHARE = 0.5
 """The edge always counts for half, so that a device that has used only the cloud finds a good edge again."""
 

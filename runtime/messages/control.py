@@ -162,8 +162,6 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
     """`in use`, `ready`, or why the device does not use it."""
     versions: dict[str, Version] = {}
     """Model -> its version on the edge; empty while the edge does not answer."""
-    num_sent: int = 0
-    """Requests that the device has sent there."""
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -290,7 +290,6 @@ class EdgeChoice:
                 name=edge.offer.name if edge.offer is not None else "",
                 state=self._state(edge),
                 versions=edge.offer.models if edge.offer is not None and edge.answers else {},
-                num_sent=edge.num_sent,
             )
             for edge in self._peers.by_name.values()
         )
