@@ -30,6 +30,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import FleetFactors, Scenario
 from drlctl.envs.workload import BackgroundConfig
+from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import difference
 from drlctl.experiments.results.metrics import worst_device_cost
 from drlctl.experiments.running.evaluate import for_evaluation
@@ -88,7 +89,9 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     if given.routings:
         policy = Generalist(catalogued(scenario, profile))
         routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
-        results = {rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()}
+        results: Mapping[str, Results] = {
+            rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()
+        }
         extra = {}
     else:
         policies = policies_for(on_traces(scenario, given.traces[0]), profile, given.trainings)
