@@ -186,7 +186,7 @@ def test_a_job_ends_with_its_last_client(nodes: RunningNodes, victim: str) -> No
     """If the last client or its edge is killed, the job ends without waiting for a timeout."""
 
     def kill_at_first_round(text: str, share: float) -> None:
-        if "round 1 " in text:
+        if ": round " in text:  # the job may continue that of an earlier test
             nodes.processes[victim].signal(signal.SIGKILL)
 
     with pytest.raises(SystemFailure, match=rf"{victim} node ended by signal 9 \(Killed\); so job 'one' cannot continue without clients"):
