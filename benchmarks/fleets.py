@@ -114,7 +114,7 @@ def main() -> None:
     parser.add_argument("--loads", type=float, nargs="+", default=[1.0], help="factors on the rate of requests")
     parser.add_argument("--episodes", type=int, help="by default 200 over the root of the number of devices")
     parser.add_argument("--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does")
-    parser.add_argument("--routings", action="store_true")
+    parser.add_argument("--routings", action="store_true", help="compare the rules for routes instead of the policies")
     parser.add_argument("--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS"))
     parser.add_argument("--table", nargs=2, metavar=("FILE", "MODEL"), help="a measured table in place of the scenario's profile")
     given = parser.parse_args()

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 from drlctl.runtime.messages import LinkView
+from drlctl.runtime.messages.route_map import MAX_EDGES
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 from drlctl.runtime.transport.tcp_model import random_fraction
 
@@ -60,7 +61,7 @@ class Route:
 
 
 @dataclass(slots=True)
-class Usual:
+class UsualRequest:
     """Moving averages of the device's requests that left it."""
 
     uplink_bytes: float
@@ -82,7 +83,7 @@ class Router:
     """Determines its random choices."""
     num_devices: int
     """That share the edges."""
-    usual: Usual
+    usual: UsualRequest
     turn: int = 0
     """Choices so far."""
     crowd: float = 0.0
@@ -107,10 +108,12 @@ def finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float
 
 def new_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
     """The router of a device that has sent nothing yet. It assumes a small request that needs a tenth of its deadline on the edge."""
-    return Router(ROUTINGS.index(routing), zlib.crc32(device.encode()), num_devices, Usual(uplink_bytes=4096.0, edge_s=deadline_s / 10))
+    return Router(
+        ROUTINGS.index(routing), zlib.crc32(device.encode()), num_devices, UsualRequest(uplink_bytes=4096.0, edge_s=deadline_s / 10)
+    )
 
 
-def note_request(usual: Usual, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
+def note_request(usual: UsualRequest, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
     """A decision sends a request to an edge."""
     usual.uplink_bytes = _smoothed(usual.uplink_bytes, uplink_bytes)
     usual.edge_s = _smoothed(usual.edge_s, edge_s)
@@ -143,7 +146,7 @@ def score(router: Router, route: Route, index: int, num_routes: int) -> float:
     return _price_s(router, route, index)
 
 
-def _answer_s(route: Route, usual: Usual) -> float:
+def _answer_s(route: Route, usual: UsualRequest) -> float:
     """Until the edge's answer to a usual request is back."""
     return finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
 
@@ -163,10 +166,10 @@ def _c3_s(router: Router, route: Route) -> float:
 
 
 def _price_s(router: Router, route: Route, index: int) -> float:
-    """The time of a usual request, the time that it takes from other jobs there, and chance.
+    """The time of a usual request, plus the delay that it causes other jobs on the edge, plus a random term.
 
     Devices that act on the same old reports rush to the same edge. So the more others there are, the less a reported backlog counts, and
-    the more the choice is drawn in proportion to capacity. Source: Dahlin, Interpreting stale load information, IEEE TPDS 11(10), 2000.
+    the more the choice is random, weighted by capacity. Source: Dahlin, Interpreting stale load information, IEEE TPDS 11(10), 2000.
     """
     usual = router.usual
     edge = route.edge
@@ -179,7 +182,7 @@ def _price_s(router: Router, route: Route, index: int) -> float:
     if route.reaches_cloud:
         in_cloud_s = finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
-    chance = max(random_fraction(router.salt, 32 * router.turn + index), 1e-9)
+    chance = max(random_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
     drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)  # Gumbel's trick
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
     return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * drawn

@@ -240,7 +240,7 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_devices: Count = 0
     """The devices that it follows."""
     num_troubled: Count = 0
-    """All of which `troubles` has the first few."""
+    """Nodes with a fault. `troubles` has only the first few."""
     num_drifting: Count = 0
     """The same for `drift`."""
     limits: tuple[str, ...] = ()

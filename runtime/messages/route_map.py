@@ -1,4 +1,4 @@
-"""The routes between devices and edges, for people: each device's report of them, and the map of all devices."""
+"""Messages about routes for the status and the live page: the report of one device, and the map of all devices."""
 
 from __future__ import annotations
 

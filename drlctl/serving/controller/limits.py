@@ -1,4 +1,4 @@
-"""The limits at which a controller does not follow all its devices.  The log, the status and a metric say when it reaches one."""
+"""The limits of a controller's capacity: devices, time and open files.  The log, the status and a metric say when it reaches one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The devices that report to a controller: who they are, their names, and whose report is compared with the predictions next."""
+"""The list of devices that report to a controller. It names them, and samples their reports for the detection of drift."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a controller tells `drlctl status` about its devices: totals, and the few in most trouble."""
+"""The summary of a controller's devices for `drlctl status`: totals, routes, and the devices with the worst faults or drift."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def routes_of(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
 
 
 def with_devices(report: ControllerReport, supervisor: Supervisor, registry: Registry | None, at_s: float) -> ControllerReport:
-    """The report with the fields that tell about the nodes."""
+    """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
     troubles = troubles_of(supervisor, registry)
     drifting = supervisor.drifting

@@ -187,11 +187,11 @@ def _comparison(
 
 def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
     """Share of the common requests with the same decision, taus of the training job left out."""
-    theirs = {record.key: _without_tau(record.decision) for record in right}
-    return float(np.mean([_without_tau(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
+    theirs = {record.key: _candidate(record.decision) for record in right}
+    return float(np.mean([_candidate(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
 
 
-def _without_tau(decision: Decision | None) -> Decision | None:
+def _candidate(decision: Decision | None) -> Decision | None:
     return decision.candidate() if decision is not None else None
 
 

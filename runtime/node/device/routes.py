@@ -1,4 +1,4 @@
-"""The routes of a device: what it knows about each, and which one a request takes. The rules are in runtime/routes.py."""
+"""A device's views of its routes, and its choice of a route for each request. The rules are in runtime/routes.py."""
 
 from __future__ import annotations
 
