@@ -76,6 +76,8 @@ class EvalCallback(BaseCallback):
         """Start another phase.  `best` stays until a bundle has less cost."""
         self.phase = phase
         self._due = np.linspace(0, phase.num_steps, self._num_evaluations + 1)[1:].astype(int).tolist()
+        if phase.first_step:  # the first update of the policy for tau imitates a rule, and may be its best
+            self._due.insert(0, 1)
 
     def resume(self, timesteps: int) -> None:
         """Continue from the run folder, `timesteps` being the steps of this phase that its checkpoint has done.

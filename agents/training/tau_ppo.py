@@ -7,11 +7,14 @@ samples.  The advantage of one is
 
 in units of the group's standard deviation, because episodes with bad links would otherwise drown the others.  The baseline removes the
 noise of arrivals and links, which a value network cannot know.  So there is no use for one.
+
+A million requests are only some hundred episodes, too few to find a saving of a percent.  So the first update imitates a tuned rule.
 Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et al., arXiv 2402.03300, section 4.1.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -20,14 +23,18 @@ from numpy.typing import NDArray
 from stable_baselines3 import PPO
 from stable_baselines3.common.buffers import DictRolloutBuffer, RolloutBuffer
 from stable_baselines3.common.callbacks import BaseCallback
+from stable_baselines3.common.policies import ActorCriticPolicy
 from stable_baselines3.common.vec_env import VecEnv
 
-from drlctl.agents.training.scoring import standardise
+from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, standardise
 from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 NUM_MINIBATCHES = 4
 LEAST_SPREAD = 1e-6
+NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE, IMITATION_LEARNING_RATE = 1500, 256, 3e-3
+SHARPNESS = 4.0
+"""After the imitation, the probability of a tau falls with this power of its ratio to the rule's tau.  So PPO tries the neighbours."""
 
 
 class Decided(NamedTuple):
@@ -41,6 +48,8 @@ class Decided(NamedTuple):
     env: NDArray[np.int64]
     request: NDArray[np.int64]
     round: NDArray[np.int64]
+    advised_tau: NDArray[np.int64]
+    """What the rule would have chosen."""
 
 
 def group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
@@ -57,23 +66,45 @@ def last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArra
     return len(envs) - 1 - from_end
 
 
+def imitate(policy: ActorCriticPolicy, seen: ObsTensors, taus: Sequence[int], advised: NDArray[np.int64]) -> None:
+    """Train a policy to prefer the `advised` taus [n] in these n observations.  An action is an index into `taus`."""
+    wanted = torch.softmax(-SHARPNESS * torch.from_numpy(np.abs(np.log(np.array(taus) / advised[:, None]))), dim=1)
+    optimiser = torch.optim.Adam(policy.parameters(), IMITATION_LEARNING_RATE)
+    for rows in torch.randint(len(advised), (NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE)):
+        scores = cast(CandidateScorer, policy.scorer)({name: values[rows] for name, values in seen.items()})
+        optimiser.zero_grad()
+        torch.nn.functional.cross_entropy(scores, wanted[rows]).backward()  # type: ignore[no-untyped-call]  # torch does not type it
+        optimiser.step()
+
+
 class TauPPO(PPO):
     """Needs an SB3VecEnv of a TauEnv.  Each update follows one episode of all environments."""
+
+    _has_imitated_now = False
 
     def collect_rollouts(self, env: VecEnv, callback: BaseCallback, rollout_buffer: RolloutBuffer, n_rollout_steps: int) -> bool:
         """Run the episodes, and replace the rollout buffer by one with the decisions that took effect."""
         self.policy.set_training_mode(False)
         callback.on_rollout_start()
-        decided, request_rewards, job_rewards = self._run_episodes(cast(TauEnv, cast(SB3VecEnv, env).env))
+        tau_env = cast(TauEnv, cast(SB3VecEnv, env).env)
+        decided, request_rewards, job_rewards = self._run_episodes(tau_env)
+        self._has_imitated_now = not self.num_timesteps
+        if self._has_imitated_now:
+            seen = _tensors(decided.state, decided.candidates, decided.mask)
+            standardise(self.policy, seen)
+            imitate(self.policy, seen, tau_env.taus, decided.advised_tau)
         kept = last_of_rounds(decided.env, decided.round)
         decided = Decided._make(array[kept] for array in decided)
-        if not self.num_timesteps:  # the last layer is still zero, so no probability changes
-            standardise(self.policy, _tensors(decided.state, decided.candidates, decided.mask))
         self.num_timesteps += request_rewards.size
         self.rollout_buffer = self._buffer_of(decided, group_advantages(request_rewards, job_rewards)[decided.request, decided.env])
         self.batch_size = -(-len(kept) // NUM_MINIBATCHES)
         callback.on_rollout_end()
         return callback.on_step()
+
+    def train(self) -> None:
+        """Update the policy, unless the imitation has replaced the one that ran the episodes."""
+        if not self._has_imitated_now:
+            super().train()
 
     def _run_episodes(self, env: TauEnv) -> tuple[Decided, NDArray[np.float64], NDArray[np.float64]]:
         """All decisions, the rewards for requests [R, N], and those for the job [N]."""
@@ -92,7 +123,7 @@ class TauPPO(PPO):
                     log_probability = distribution.log_prob(drawn).numpy()
                 actions[due] = drawn.numpy()
                 where = (due, np.full(len(due), len(request_rewards)), env.job_row("num_rounds")[due].astype(np.int64))
-                parts.append(Decided._make([*seen, actions[due], log_probability, *where]))
+                parts.append(Decided._make([*seen, actions[due], log_probability, *where, env.advised_taus()[due]]))
             features, rewards, terminated, _, infos = env.step(actions)
             request_rewards.append(rewards - infos["job_reward"])
             job_rewards += infos["job_reward"]
@@ -110,5 +141,5 @@ class TauPPO(PPO):
         return buffer
 
 
-def _tensors(*arrays: NDArray[Any]) -> dict[str, torch.Tensor]:
+def _tensors(*arrays: NDArray[Any]) -> ObsTensors:
     return {name: torch.from_numpy(array).float() for name, array in zip(("state", "candidates", "mask"), arrays, strict=True)}

@@ -27,6 +27,7 @@ from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
 from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
+from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.device_steps import DeviceSteps
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
@@ -105,7 +106,8 @@ def train(
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The steps train the
-    policy for requests at this tau.  Then PPO trains the policy for tau (agents/training/tau_ppo.py), on TAU_STEPS_FACTOR times as many.
+    policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
+    (agents/training/tau_ppo.py), on TAU_STEPS_FACTOR times as many steps.
 
     Raises InvalidProfile when the profile
     does not match the scenario, InvalidInput when a run is resumed with other arguments or from a damaged checkpoint, InvalidBundle when
@@ -165,7 +167,9 @@ def train(
         runs = OffloadVectorEnv(
             scenario, profile, num_runs, decisions=chosen, expected_error=True, pool_size=1, varied_share=scenario.training.varied_share
         )
-        tau_env = SB3VecEnv(TauEnv(runs, network_chooser(best.network())))
+        adviser = TauTuner(scenario, profile, num_held_out).threshold().rule
+        assert adviser is not None
+        tau_env = SB3VecEnv(TauEnv(runs, network_chooser(best.network()), adviser))
         learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed, TauPPO), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(

@@ -50,8 +50,8 @@ def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any
 class TauTuner:
     """Tunes rules for the training job of a scenario.  The same arguments give the same rules."""
 
-    def __init__(self, scenario: Scenario, profile: Profile) -> None:
-        num_episodes = NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES
+    def __init__(self, scenario: Scenario, profile: Profile, most_episodes: int = NUM_EPISODES) -> None:
+        num_episodes = min(most_episodes, NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
         self._held_out = HeldOut(scenario, profile, None, num_episodes, first_seed=FIRST_SEED)
         job = self._held_out.cost_model.job
         assert job is not None, "rules for tau need a training job"

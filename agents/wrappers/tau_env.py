@@ -14,6 +14,7 @@ from gymnasium import spaces
 from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
+from drlctl.agents.policy import TauRule
 from drlctl.agents.tuning.held_out import Chooser
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.features.encoder import Features
@@ -29,11 +30,12 @@ _SALT = 0x7A5
 class TauEnv(OffloadWrapper):
     """Wraps environments with a training job.  An action is an index into the job's `taus`, and `choose` decides the requests.
 
+    `adviser` is a rule without memory, which the agent may imitate.
     When no tau is to be decided, the mask allows only one action.  Call `reset` before each episode.
     Raises InvalidConfig unless the number of environments is a multiple of GROUP_SIZE.
     """
 
-    def __init__(self, env: OffloadVectorEnv, choose: Chooser) -> None:
+    def __init__(self, env: OffloadVectorEnv, choose: Chooser, adviser: TauRule) -> None:
         super().__init__(env)
         if self.num_envs % GROUP_SIZE:
             raise InvalidConfig(f"tau is learned in groups of {GROUP_SIZE} environments, expected a multiple of it, got {self.num_envs}")
@@ -46,7 +48,10 @@ class TauEnv(OffloadWrapper):
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
         self._offload = env
+        assert env.cost_model.job is not None
+        self.taus = env.cost_model.job.taus
         self._choose = choose
+        self._adviser = adviser
         self._rng = np.random.default_rng()
 
     def job_row(self, name: str) -> NDArray[Any]:
@@ -54,6 +59,10 @@ class TauEnv(OffloadWrapper):
         assert self._offload.raw.job is not None
         row: NDArray[Any] = self._offload.raw.job[JOB_ROW[name]]
         return row
+
+    def advised_taus(self) -> NDArray[np.int64]:
+        """[N] the taus that the adviser would choose now."""
+        return self._adviser.choose_taus(self._offload.raw)
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
