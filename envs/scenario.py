@@ -150,7 +150,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 )
             if self.topology.has_named_nodes or self.topology.routing_in_force != "home":
                 raise ValueError(
-                    "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges and routing"
+                    "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges,"
+                    " cloud_uplink and routing"
                 )
 
     def check_usual_nodes(self, work: str) -> None:

@@ -1,9 +1,11 @@
 """Routes: the ways that a request can take from its node, how long they take, and the rules that choose one.
 
     device --- uplink --- edge --- wan --- cloud        one route for each edge that the device reaches
+    device --- cloud_uplink --------------- cloud        and perhaps a direct one
 
 A device chooses the route first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works with any number
-of edges, and an edge that joins needs no training. The compiled simulator compiles this module.
+of edges, and an edge that joins needs no training. On the direct route, the policy sees the cloud as the edge, with nothing above it.
+The compiled simulator compiles this module.
 """
 
 from __future__ import annotations
@@ -50,6 +52,8 @@ class Route:
     edge: Leg = field(default_factory=Leg)
     cloud: Leg = field(default_factory=Leg)
     reaches_cloud: bool = False
+    is_direct: bool = False
+    """Whether the server of `edge` is the cloud."""
     cores: int = 1
     """Of the edge, like the following."""
     num_own: int = 0
@@ -102,8 +106,19 @@ def finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float
     A reported backlog counts whatever its age, because new work replaces what was done since. envs/cost/predictor.py computes the same
     for many decisions at once.
     """
-    arrives_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S) + leg.delay_s
-    return max(arrives_s, leg.backlog_s) + work_s * leg.time_factor if work_s else arrives_s
+    sent_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+    return _computed_s(sent_s, leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
+
+
+def least_answer_s(delay_s: float, work_s: float, next_delay_s: float, next_work_s: float) -> float:
+    """Seconds from the end of sending until the answer is back, over two legs with empty queues. Admission control counts on this."""
+    first_s = _computed_s(0.0, delay_s, 0.0, work_s)
+    return _computed_s(first_s, next_delay_s, 0.0, next_work_s) + next_delay_s + delay_s
+
+
+def _computed_s(sent_s: float, delay_s: float, backlog_s: float, work_s: float) -> float:
+    arrives_s = sent_s + delay_s
+    return max(arrives_s, backlog_s) + work_s if work_s else arrives_s
 
 
 def new_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
@@ -178,7 +193,7 @@ def _price_s(router: Router, route: Route, index: int) -> float:
     wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
     imposed_s = work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
     on_edge_s = arrives_s + wait_s + work_s + imposed_s
-    in_cloud_s = 2 * on_edge_s
+    in_cloud_s = on_edge_s if route.is_direct else 2 * on_edge_s
     if route.reaches_cloud:
         in_cloud_s = finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)

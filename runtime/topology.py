@@ -36,7 +36,7 @@ UNPROFILED_TIER_KEYS = (
     "model_memory_bytes",
 )
 UNPROFILED_KEYS = (
-    *("num_devices", "num_edges", "devices", "edges", "routing", "neighbour"),
+    *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing", "neighbour"),
     *("distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
@@ -209,9 +209,11 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Unequal devices by name, in place of `num_devices`."""
     edges: dict[str, EdgeGroup] = {}
     """Unequal edges by name, in place of `num_edges`. The first gets the background load."""
+    cloud_uplink: LinkConfig | None = None
+    """A further link from each device straight to the cloud, which is one more route. Default: all routes pass an edge."""
     routing: Routing | None = None
-    """The rule by which a device chooses the edge for each request. With `home` it keeps one edge until that is lost.
-    Default: `price` if `edges` names any, else `home`."""
+    """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
+    Default: `price` with `edges` or `cloud_uplink`, else `home`."""
     neighbour: LinkConfig = LinkConfig(emulated=False)
     """Link between any two edges: `rate` applies to requests that are handed over, `down_rate` to their answers."""
     distribute: bool = False
@@ -289,7 +291,12 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def routing_in_force(self) -> Routing:
         """`routing`, or its default."""
-        return self.routing or ("price" if self.edges else "home")
+        return self.routing or ("price" if self.edges or self.cloud_uplink else "home")
+
+    @property
+    def has_direct_route(self) -> bool:
+        """Whether devices send requests straight to the cloud."""
+        return self.cloud_uplink is not None and self.routing_in_force != "home"
 
     def names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
@@ -321,17 +328,20 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         cores = self.group(tier, name).cores
         return self.tier(tier) if cores is None else msgspec.structs.replace(self.tier(tier), cores=cores)
 
-    def edges_of(self, device: str, index: int) -> tuple[str, ...]:
-        """The edges that a device uses, its home edge first. `index`: its place among all devices."""
+    def servers_of(self, device: str, index: int) -> tuple[str, ...]:
+        """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
         edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.names("edge")
         home = index % len(edges)
-        return (edges[home],) if self.routing_in_force == "home" else (*edges[home:], *edges[:home])
+        if self.routing_in_force == "home":
+            return (edges[home],)
+        return (*edges[home:], *edges[:home], *(["cloud"] if self.has_direct_route else []))
 
-    def uplink_of(self, device: str, edge: str) -> NamedLink:
-        """The link from a device to an edge."""
+    def uplink_of(self, device: str, server: str) -> NamedLink:
+        """The link from a device to an edge, or to the cloud."""
         group, first_in_cell = self._devices.get(device, (_USUAL_DEVICE, device))
-        if (own := self._edges.get(edge, _USUAL_EDGE).uplink) is not None:
-            return NamedLink(f"uplink:{device}:{edge}", own)
+        own = self.cloud_uplink if server == "cloud" else self._edges.get(server, _USUAL_EDGE).uplink
+        if own is not None:
+            return NamedLink(f"uplink:{device}:{server}", own)
         return NamedLink("uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}", group.uplink or self.uplink)
 
     def wan_of(self, edge: str) -> NamedLink:
@@ -343,7 +353,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """All kinds of links by their keys, such as `uplink` and `edges.rack.wan`."""
         of_devices = {f"devices.{name}.uplink": group.uplink for name, group in self.devices.items()}
         of_edges = {f"edges.{name}.{kind}": getattr(group, kind) for name, group in self.edges.items() for kind in ("uplink", "wan")}
-        links = {"uplink": self.uplink, "wan": self.wan, "neighbour": self.neighbour} | of_devices | of_edges
+        usual = {"uplink": self.uplink, "wan": self.wan, "neighbour": self.neighbour, "cloud_uplink": self.cloud_uplink}
+        links = usual | of_devices | of_edges
         return {key: link for key, link in links.items() if link is not None}
 
     def with_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
@@ -356,6 +367,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return replace(
             self,
             **changed(self, "uplink", "wan", "neighbour"),
+            cloud_uplink=self.cloud_uplink and change("uplink", self.cloud_uplink),
             devices={name: replace(group, **changed(group, "uplink")) for name, group in self.devices.items()},
             edges={name: replace(group, **changed(group, "uplink", "wan")) for name, group in self.edges.items()},
         )
@@ -363,7 +375,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def usual_nodes(self) -> Topology:
         """The same with one usual device and one usual edge."""
         edge = msgspec.structs.replace(self.edge, handover=None)
-        return msgspec.structs.replace(self, edge=edge, num_devices=1, num_edges=1, devices={}, edges={}, routing=None)
+        return msgspec.structs.replace(self, edge=edge, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing=None)
 
     # ------------------------------------------------------------ all nodes
 

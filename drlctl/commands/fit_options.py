@@ -149,7 +149,7 @@ def _check_named_nodes(topology: Topology, num_clients: int) -> None:
         raise InvalidConfig(
             f"the job has {num_clients} clients, but the scenario names {topology.num_devices} devices; set --clients to that"
         )
-    homes = {topology.edges_of(name, index)[0] for index, name in enumerate(topology.names("device"))}
+    homes = {topology.servers_of(name, index)[0] for index, name in enumerate(topology.names("device"))}
     if unused := [edge for edge in topology.names("edge") if edge not in homes]:
         raise InvalidConfig(
             f"each edge needs a client, but {unused[0]} is no device's home edge; change the devices' `edges`, or remove it"

@@ -43,6 +43,8 @@ class RequestComparer:
         predictor = self._predictor(ended.decision)
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
             return {}
+        if ended.busy_s[2] and not observation.nodes[2].reachable:  # on the direct route, the policy has seen the cloud as an edge
+            return {}
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])

@@ -46,8 +46,8 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
     tau: int | None = None
     """Local steps per round for a training job that runs beside the requests; None: no change."""
     route: str = ""
-    """Name of the edge through which the request goes; empty: the one that the device has chosen, which is in the observation.
-    If that edge is lost, the request may take another route."""
+    """Name of the server to which the request goes first; empty: the one that the device has chosen, which is in the observation.
+    If that server is lost, the request may take another route."""
 
     def __post_init__(self) -> None:
         p, q = self.cuts

@@ -127,7 +127,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
 
 def _peers(config: NodeConfig, equipment: Equipment) -> Peers:
     topology = config.topology
-    sender = config.name if topology.has_named_nodes else None
+    sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
 
     def connect(target: Source, address: str) -> Connection:
         return Connection(topology.telemetry_period_s, topology.silence_s, target, address.encode(), equipment.bytes_of, sender)

@@ -139,6 +139,6 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
         configs.append(msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud", neighbours=neighbours))
     names = topology.names("device")[:num_devices] if topology.devices else [node_name("device", index) for index in range(num_devices)]
     for index, name in enumerate(names):
-        home, *others = topology.edges_of(name, index)
+        home, *others = topology.servers_of(name, index)
         configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))
     return configs

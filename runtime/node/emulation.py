@@ -48,11 +48,12 @@ class EmulatedLinks:
         known = shared if shared is not None else {}
         self.up: EmulatedLink | None = None
         """The link to the node above, and to all edges without a link of their own; None if it is real."""
-        self._to_edges: dict[bytes, EmulatedLink | None] = {}
-        """By the edge's name, and by its address once it has told its name."""
+        self._to_servers: dict[bytes, EmulatedLink | None] = {}
+        """By the server's name, and by its address once it has told its name."""
         if config.tier == "device":
             self.up = self._outward(topology.uplink_of(config.name, ""), known)
-            self._to_edges = {edge.encode(): self._outward(topology.uplink_of(config.name, edge), known) for edge in topology.names("edge")}
+            servers = (*topology.names("edge"), "cloud")
+            self._to_servers = {name.encode(): self._outward(topology.uplink_of(config.name, name), known) for name in servers}
         elif config.tier == "edge":
             self.up = self._outward(topology.wan_of(config.name), known)
         beside = NamedLink("neighbour" if config.name == config.tier else f"neighbour:{config.name}", topology.neighbour)
@@ -60,7 +61,7 @@ class EmulatedLinks:
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
-        for kind in {"edge": ("uplink", "neighbour"), "cloud": ("wan",)}.get(config.tier, ()):
+        for kind in {"edge": ("uplink", "neighbour"), "cloud": ("wan", "uplink")}.get(config.tier, ()):
             for sender in ("", *topology.devices, *topology.edges):
                 if (back := self._config_from(sender, kind)).emulated:
                     check_rate(back.down_rate)  # now, because the first link is made when a node connects
@@ -81,17 +82,22 @@ class EmulatedLinks:
     def received(self, event: Received) -> None:
         """Note a message before the state machine handles it. A peer that pings or asks for an offer is a node."""
         message = event.message
-        if event.source == "up" and isinstance(message, Offer) and (name := message.name.encode()) in self._to_edges:
-            self._to_edges[event.peer] = self._to_edges[name]
+        if event.source == "up" and isinstance(message, Offer) and (name := message.name.encode()) in self._to_servers:
+            self._to_servers[event.peer] = self._to_servers[name]
         if event.source != "down" or not isinstance(message, Ping | OfferQuery):
             return
         sender = message.sender if isinstance(message, Ping) else None
         if event.peer not in self._below or sender is not None:
-            kind = "neighbour" if isinstance(message, Ping) and message.beside else _BELOW.get(self._config.tier)
+            kind = "neighbour" if isinstance(message, Ping) and message.beside else self._kind_from(sender)
             if kind is not None:
                 self._connect(event, kind, self._config_from(sender or "", kind))
         if (below := self._below.get(event.peer)) is not None:
             below.heard_at_s = event.at_s
+
+    def _kind_from(self, sender: str | None) -> str | None:
+        topology = self._config.topology
+        is_direct = topology.has_direct_route and sender is not None and sender not in topology.names("edge")
+        return "uplink" if is_direct else _BELOW.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
         below = self._below.get(event.peer)
@@ -123,7 +129,7 @@ class EmulatedLinks:
         )
 
     def _link_to(self, target: str, peer: bytes) -> EmulatedLink | None:
-        return self._to_edges.get(peer, self.up) if target == "up" else self._beside.get(peer) if target == "neighbour" else None
+        return self._to_servers.get(peer, self.up) if target == "up" else self._beside.get(peer) if target == "neighbour" else None
 
     def restart(self, start: RestartLinks) -> None:
         """A client's messages follow the traces of its new episode."""
@@ -131,7 +137,7 @@ class EmulatedLinks:
         below = self._below.get(start.below)
         for link in {
             self.up,
-            *self._to_edges.values(),
+            *self._to_servers.values(),
             below.link if below is not None else None,
             *map(self._beside.get, start.neighbours),
         }:

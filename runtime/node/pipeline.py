@@ -251,8 +251,9 @@ class Pipeline:
         else:
             task.answered_at_s = event.at_s
             task.returned_bytes = event.num_bytes
-            task.upstream_spans = result.spans
-            peer.breakers.answered(TIERS[1 : 1 + len(result.spans)])
+            is_direct = self.identity.tier == "device" and peer.connection.leads_to_cloud
+            task.upstream_spans = _without_edge(result.spans) if is_direct else result.spans
+            peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
         self._release(task)
         return [Finished(task, event.payload, result.exit)]
 
@@ -308,6 +309,11 @@ class Pipeline:
         self._release(task)
         for peer in self.peers.active:
             peer.abandon(task.request_id)
+
+
+def _without_edge(spans: tuple[Span, ...]) -> tuple[Span, ...]:
+    """The cloud's span behind that of an edge that takes no time."""
+    return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0]) if spans else ()
 
 
 def _uses_cloud(task: Task, decision: Decision) -> bool:

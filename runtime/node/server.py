@@ -23,6 +23,7 @@ from drlctl.runtime.messages import (
     Failure,
     Leaving,
     NodeReport,
+    OfferQuery,
     Result,
     Rollout,
     ServiceQuery,
@@ -89,7 +90,7 @@ class ServerMachine:
                     return [Send(target="down", peer=event.peer, message=self.status(message.request_id, event.at_s))]
                 case Leaving():
                     self._service.release(event.peer, event.at_s)
-                case _ if isinstance(message, ServiceQuery) and self.node.identity.tier == "edge":
+                case _ if isinstance(message, ServiceQuery) and (self.node.identity.tier == "edge" or isinstance(message, OfferQuery)):
                     return [*self._service.on_query(event.peer, message, event.at_s)]
         elif isinstance(event, Inspected):
             return self._on_inspected(event)

@@ -251,7 +251,7 @@ def test_nodes_and_links_by_name(tmp_path: Path) -> None:
     scenario = load_scenario(tmp_path / "site.toml")
     topology = scenario.topology
     assert (topology.names("device"), topology.names("edge")) == (("old", "old-1", "old-2", "new"), ("rack", "box", "box-1"))
-    assert (topology.edges_of("old-1", 1), topology.edges_of("new", 3)) == (("box", "box-1", "rack"), ("box",))
+    assert (topology.servers_of("old-1", 1), topology.servers_of("new", 3)) == (("box", "box-1", "rack"), ("box",))
     links = [topology.uplink_of(*ends).name for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))]
     assert links == ["uplink:old", "uplink:old", "uplink:old-2", "uplink:old-1:rack"]
     assert topology.edges["rack"].uplink.rate.path == str(tmp_path / "trace.jsonl")

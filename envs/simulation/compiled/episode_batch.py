@@ -120,7 +120,8 @@ class EpisodeBatch:
         machines = np.empty((4, self.num_envs))
         devices = self.request_ids // setup.scenario.workload.num_requests
         compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, contention, machines, of_job)
-        raw.machines = machines if setup.scenario.topology.has_named_nodes else None
+        topology = setup.scenario.topology
+        raw.machines = machines if topology.has_named_nodes or topology.has_direct_route else None
         raw.contention = contention if len(setup.connections) > 2 else None  # a device with one route is alone
         if not setup.profile.has_cloud:
             _hide_cloud(raw)

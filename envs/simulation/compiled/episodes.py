@@ -94,9 +94,10 @@ class Pool:
         overheads = self._setup.profile.overheads
         connections = self._setup.connections
         zero_s = time_zero_s(topology)
-        links = [topology.wan_of(lower) if upper == "cloud" else topology.uplink_of(lower, upper) for lower, upper in connections]
+        edges = topology.names("edge")
+        links = [topology.wan_of(lower) if lower in edges else topology.uplink_of(lower, upper) for lower, upper in connections]
         by_link = {link.name: index for index, link in reversed(list(enumerate(links)))}
-        kinds = [("wan" if upper == "cloud" else "uplink", link.config) for (_, upper), link in zip(connections, links, strict=True)]
+        kinds = [("wan" if lower in edges else "uplink", link.config) for (lower, _), link in zip(connections, links, strict=True)]
         rows = {kind: row for row, kind in enumerate(dict.fromkeys(kinds))}
         heartbeat = Heartbeat(topology.telemetry_period_s, topology.silence_s)
         downs = [(self._direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]

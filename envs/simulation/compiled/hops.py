@@ -25,6 +25,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
+from drlctl.runtime.routes import least_answer_s
 from drlctl.runtime.transport import tcp_model
 
 
@@ -88,8 +89,10 @@ def bytes_of(request: SimulatedRequest, tier: int) -> int:
 
 def time_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
     """Least seconds from when a tier has sent a request up until its answer is back."""
-    above_s = 2 * hop.estimate.delay_s + request.demand.work_s[tier + 1]
-    return above_s + 2 * hop.above.wan_delay_s + request.demand.work_s[tier + 2] if request.demand.top > tier + 1 else above_s
+    work_s = request.demand.work_s
+    if request.demand.top > tier + 1:
+        return least_answer_s(hop.estimate.delay_s, work_s[tier + 1], hop.above.wan_delay_s, work_s[tier + 2])
+    return least_answer_s(hop.estimate.delay_s, work_s[tier + 1], 0.0, 0.0)
 
 
 def remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
@@ -233,14 +236,18 @@ def on_ack(world: World, index: int, number: int) -> None:
             return
 
 
-def on_report(hop: Hop, event: ScheduledEvent, is_pong: bool) -> None:
+def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> None:
     """Keep what an Ack or a Pong tells."""
     copy_queue(event.queue, hop.queue)
     hop.queue_at_s = event.at_s
     if not is_pong:
         return
     hop.pong_at_s = event.at_s
-    _copy_above(event.above, hop.above)
+    hop.above.mean_jobs = event.above.mean_jobs
+    hop.above.others_share = event.above.others_share
+    hop.above.others_load = event.above.others_load
+    if world.nodes[hop.upper].tier == EDGE:
+        _copy_above(event.above, hop.above)
     if event.transfer < 0 and event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
 
@@ -253,13 +260,10 @@ def copy_queue(source: QueueReport, target: QueueReport) -> None:
 
 def _copy_above(source: AboveReport, target: AboveReport) -> None:
     copy_queue(source.cloud, target.cloud)
-    target.mean_jobs = source.mean_jobs
-    target.others_share = source.others_share
     target.cloud_jobs = source.cloud_jobs
     target.cloud_share = source.cloud_share
     target.wan_jobs = source.wan_jobs
     target.reaches_cloud = source.reaches_cloud
-    target.others_load = source.others_load
     target.cloud_age_s = source.cloud_age_s
     target.wan_bytes_per_s = source.wan_bytes_per_s
     target.wan_delay_s = source.wan_delay_s

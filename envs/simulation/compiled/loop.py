@@ -6,11 +6,12 @@ Lists have a fixed size here. If one might overflow, a function returns early wi
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, routing, servers, state, workers
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
-from drlctl.envs.simulation.compiled.state import DEVICE, EDGE, NO_REQUEST, TRAINER, UPLINK, Demand, ScheduledEvent, World, Worlds
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, UPLINK, Demand, ScheduledEvent, World, Worlds
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
@@ -54,8 +55,7 @@ def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, content
 def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
     """Decide the observed requests: `exit_paths` [N] are indices into the other two."""
     for index in range(len(worlds.envs)):
-        path = exit_paths[index]
-        _decide(world_of(worlds, index), path, demands[path], per_file_byte[path])
+        _decide(world_of(worlds, index), exit_paths[index], demands, per_file_byte)
 
 
 def take_ended(worlds: Worlds, ended: Any, envs: Any) -> int:
@@ -116,11 +116,13 @@ def _observe(world: World, node: int, more_bytes: float, raw: Any, contention: A
     of_job[1] = observation.update_bytes(world)
 
 
-def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> None:
+def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_byte: Sequence[Demand]) -> None:
     env = world.env
     request = world.requests[env.undecided]
     env.undecided = NO_REQUEST
-    request.exit_path = exit_path
+    request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
+    mean = demands[request.exit_path]
+    per_byte = per_file_byte[request.exit_path]
     demand = request.demand
     demand.top = mean.top
     demand.is_unsure = mean.is_unsure
@@ -129,7 +131,7 @@ def _decide(world: World, exit_path: int, mean: Demand, per_byte: Demand) -> Non
         demand.has_stages[tier] = mean.has_stages[tier]
         usual_s = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
         demand.work_s[tier] = usual_s * world.nodes[request.nodes[tier]].time_factor
-    request.edge_s = demand.work_s[EDGE] / world.nodes[request.nodes[EDGE]].time_factor
+    request.edge_s = demand.work_s[EDGE] / routing.time_factor(world, request.nodes[EDGE])
     for hop in range(len(mean.sent_bytes)):
         demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
     if request.is_open:
@@ -287,7 +289,7 @@ def _from_above(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
     hops.heard(hop, event.at_s)
     if event.kind <= state.PONG:
-        hops.on_report(hop, event, event.kind == state.PONG)
+        hops.on_report(world, hop, event, event.kind == state.PONG)
         hops.on_ack(world, event.hop, event.transfer)
     elif hop.lower < len(world.devices):
         device.on_answer(world, world.requests[event.request], event.kind)
@@ -301,7 +303,7 @@ def _on_worker_done(world: World, node: int) -> None:
         return
     request = world.requests[place]
     if node >= len(world.devices):
-        servers.on_computed(world, world.nodes[node].tier, request)
+        servers.on_computed(world, EDGE if node == request.nodes[EDGE] else CLOUD, request)
     elif request.is_open:
         request.busy_s += took_s
         device.on_computed(world, request)

@@ -65,7 +65,7 @@ def observe_machines(world: World, request: SimulatedRequest, machines: MutableS
     own = world.nodes[request.nodes[DEVICE]]
     edge = world.nodes[request.nodes[EDGE]]
     is_known = routing.is_usable(world, request.hops[UPLINK], request)
-    machines[0] = edge.time_factor if is_known else 1.0
+    machines[0] = routing.time_factor(world, request.nodes[EDGE]) if is_known else 1.0
     machines[1] = own.time_factor
     machines[2] = edge.cores if is_known else 0
     machines[3] = own.cores

@@ -20,7 +20,17 @@ def choose(world: World, request: SimulatedRequest) -> None:
     request.hops[UPLINK] = uplink
     request.nodes[EDGE] = world.hops[uplink].upper
     request.hops[WAN] = world.nodes[request.nodes[EDGE]].first_hop
-    request.nodes[CLOUD] = world.hops[request.hops[WAN]].upper
+    request.nodes[CLOUD] = len(world.nodes) - 1
+
+
+def is_direct(world: World, server: int) -> bool:
+    """Whether the route that leads to this server first is the direct one."""
+    return world.nodes[server].tier == CLOUD
+
+
+def time_factor(world: World, server: int) -> float:
+    """That of the first server of a route, against the usual edge."""
+    return world.env.constants.cloud_time_factor if is_direct(world, server) else world.nodes[server].time_factor
 
 
 def _best(world: World, request: SimulatedRequest) -> int:
@@ -92,7 +102,8 @@ def _update_route(world: World, index: int) -> None:
     route.edge.queue_s = outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
     route.edge.delay_s = hop.estimate.delay_s
     route.edge.backlog_s = hop.queue.backlog_s
-    route.edge.time_factor = edge.time_factor
+    route.edge.time_factor = time_factor(world, hop.upper)
+    route.is_direct = is_direct(world, hop.upper)
     route.cores = edge.cores
     route.reaches_cloud = report.reaches_cloud
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s

@@ -8,6 +8,7 @@ from drlctl.envs.simulation.compiled import hops, workers
 from drlctl.envs.simulation.compiled.events import schedule
 from drlctl.envs.simulation.compiled.state import (
     ACK,
+    CLOUD,
     EDGE,
     EXPIRED,
     LOSS,
@@ -33,8 +34,8 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     """A request has arrived. It is acknowledged with the queue that it has joined."""
     node = world.hops[event.hop].upper
     server = world.nodes[node]
-    tier = server.tier
     request = world.requests[event.request]
+    tier = EDGE if node == request.nodes[EDGE] else CLOUD
     request.expires_at_s[tier] = event.at_s + event.time_s
     work_s = request.demand.work_s[tier]
     server.offered_s += work_s / server.cores
@@ -112,14 +113,15 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
     pong.above.mean_jobs = contention.mean_jobs(server.jobs, now_s)
     pong.above.others_share = contention.others_share(server.jobs, hop.jobs_above, now_s)
-    if server.tier != EDGE:
+    if hop.lower >= len(world.devices):
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
         hop.counted_s = server.offered_s
         hop.counted_at_s = now_s
     pong.above.others_load = hop.others_load
-    _report_above(world.hops[server.first_hop], now_s, pong.above)
+    if server.tier == EDGE:
+        _report_above(world.hops[server.first_hop], now_s, pong.above)
 
 
 def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:

@@ -2,23 +2,29 @@
 
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
 example determine the exit path (`Answers.exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
-backup decisions (runtime/node/device/hedging.py) follow those of the actions.
+backup decisions (runtime/node/device/hedging.py) follow those of the actions, and then come those of the direct route.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.cost.exit_paths import right_answers
 from drlctl.envs.cost.latency import uses_of
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import training_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.compiled.state import Constants, Demand, dtype_of
+from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, WAN, Constants, Demand, dtype_of
 from drlctl.envs.simulation.manifests import tier_manifests
 from drlctl.envs.simulation.variation import background_job_s
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.device.hedging import backup_decisions, device_only
+from drlctl.runtime.node.device.routes import cloud_time_factor
 from drlctl.runtime.profiling.profile import Profile
 
 _TIMES = ("device_s", "edge_s", "cloud_s")
@@ -34,7 +40,7 @@ class Setup:
         self.num_actions = cost_model.num_decisions
         topology = scenario.topology
         self.connections = [
-            *((device, edge) for index, device in enumerate(topology.names("device")) for edge in topology.edges_of(device, index)),
+            *((device, name) for index, device in enumerate(topology.names("device")) for name in topology.servers_of(device, index)),
             *((edge, "cloud") for edge in topology.names("edge")),
         ]
         """The names of the lower and the upper node of each hop."""
@@ -43,8 +49,10 @@ class Setup:
         self.backups = backup_decisions(manifest)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
         runnable = self.backups if self.backups_s.max() < np.inf else ()
-        paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable), split)
-        self.demands = _demands(paths)
+        direct = _without_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
+        paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
+        first_direct = paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
+        self.demands = _demands(paths, first_direct)
         """[V] each: for a picture file of mean size, and the change for each byte by which it is larger."""
         self.leakage = np.array(paths.leakage)
         """[V] leakage of a request whose payload was sent."""
@@ -57,10 +65,17 @@ class Setup:
         """float64 [examples]: size of each picture file, or None if inputs are tensors."""
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
-        self.constants = _constants(scenario, profile, split, first_backup, manifest.expected_s(device_only(manifest), "device"))
+        self.constants = _constants(scenario, profile, split, manifest, first_backup, first_direct)
 
 
-def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: int, device_only_s: float) -> Constants:
+def _without_edge(decisions: Sequence[Decision], profile: Profile) -> tuple[Decision, ...]:
+    """The same decisions on the direct route.  Raises InvalidProfile without a cloud."""
+    if not profile.has_cloud:
+        raise InvalidProfile("topology.cloud_uplink needs a cloud, but the profile has none; remove that link")
+    return tuple(replace(decision, cuts=(decision.cuts[0], decision.cuts[0])) for decision in decisions)
+
+
+def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int, first_direct: int) -> Constants:
     topology = scenario.topology
     radio = topology.radio_power
     files = profile.files
@@ -69,13 +84,15 @@ def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: i
         deadline_s=scenario.workload.deadline_s,
         base_s=profile.overheads.base_s,
         max_in_flight=topology.max_in_flight,
-        most_routes=1 if topology.routing_in_force == "home" else topology.num_edges,
+        most_routes=1 if topology.routing_in_force == "home" else topology.num_edges + topology.has_direct_route,
         idle_after_s=topology.idle_after_s,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,
         background_s=background_job_s(scenario, profile),
-        device_only_s=device_only_s,
+        device_only_s=manifest.expected_s(device_only(manifest), "device"),
         first_backup=first_backup,
+        first_direct=first_direct,
+        cloud_time_factor=cloud_time_factor(manifest),
         decode_s=fixed_s + per_byte_s * files.mean_bytes(split) if files is not None else 0.0,
         decode_s_per_byte=per_byte_s,
         computing_watts=topology.compute_power.above_idle_joules(1.0),
@@ -86,7 +103,7 @@ def _constants(scenario: Scenario, profile: Profile, split: str, first_backup: i
     )
 
 
-def _demands(cost_model: CostModel) -> tuple[np.ndarray, np.ndarray]:
+def _demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray, np.ndarray]:
     uses = {name: flags[:, 0] > 0 for name, flags in uses_of(cost_model).items()}
     mean, per_byte = np.zeros((2, cost_model.num_exit_paths), dtype_of(Demand))
     mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]
@@ -96,6 +113,12 @@ def _demands(cost_model: CostModel) -> tuple[np.ndarray, np.ndarray]:
     for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
         mean[field] = np.transpose([getattr(cost_model, name) for name in names])
         per_byte[field] = np.transpose([cost_model.per_file_byte[name] for name in names])
+    for direct in (mean[first_direct:], per_byte[first_direct:]):
+        direct["top"] = np.minimum(direct["top"], EDGE)
+        direct["sent_bytes"][:, WAN] = 0.0
+        for field in ("has_job", "has_stages", "work_s"):
+            direct[field][:, EDGE] = direct[field][:, CLOUD]
+            direct[field][:, CLOUD] = 0
     return mean, per_byte
 
 

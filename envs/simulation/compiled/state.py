@@ -50,6 +50,10 @@ class Constants:
     device_only_s: float
     first_backup: int
     """The exit path of the first backup decision. The others follow it."""
+    first_direct: int
+    """Add this to an exit path to get the same on the direct route."""
+    cloud_time_factor: float
+    """That which a device sees on the direct route."""
     decode_s: float
     """On the device, for a picture file of mean size."""
     decode_s_per_byte: float
@@ -87,7 +91,7 @@ class SimulatedRequest:
     number: int
     """Among the requests of its device."""
     nodes: Annotated[list[int], 3]
-    """The node of each tier."""
+    """The node of each tier. On the direct route, the cloud takes the place of the edge, also in the other fields."""
     hops: Annotated[list[int], 2]
     """Its route."""
     edge_s: float
@@ -169,17 +173,17 @@ class QueueReport:
 
 @dataclass(slots=True)
 class AboveReport:
-    """What a Pong tells beside the node's own queue. That of the cloud has only the first two."""
+    """What a Pong tells beside the node's own queue. That of the cloud has only the first three."""
 
     mean_jobs: float = 0.0
     others_share: float = 0.0
+    others_load: float = 0.0
     cloud_jobs: float = 0.0
     cloud_share: float = 0.0
     wan_jobs: float = 0.0
     reaches_cloud: bool = False
     cloud: QueueReport = field(default_factory=QueueReport)
     cloud_age_s: float = 0.0
-    others_load: float = 0.0
     wan_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
     wan_delay_s: float = 0.0
     wan_age_s: float = UNKNOWN_AGE_S

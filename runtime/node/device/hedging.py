@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import longest_wait_s
@@ -114,8 +114,7 @@ class Hedging:
             return
         if not self._hedges or request.submit.decision is not None or up is None or task.decision is None:
             return
-        backlogs_s = zip(up.backlogs_s, request.computes_on[1:], strict=False)
-        wait_s = up.wait_s(at_s) + sum(backlog_s for backlog_s, computes in backlogs_s if computes)
+        wait_s = up.wait_s(at_s) + sum(backlog_s for tier, backlog_s in up.backlogs_s.items() if request.computes_on[TIERS.index(tier)])
         expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
         self._watch(request, hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s))
 

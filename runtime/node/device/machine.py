@@ -248,6 +248,7 @@ class DeviceMachine:
             return [
                 Lost(task, f"the device has no route {route!r}, only {', '.join(peer.label for peer in self.node.peers.routes) or 'none'}")
             ]
+        task.decision = decision = self.observer.routes.adapted(task, decision)
         self.observer.decided(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
         if task.unsure is not None:

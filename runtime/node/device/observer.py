@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import Decision, JobView, Observation, Trends, client_of
+from drlctl.runtime.messages import TIERS, Decision, JobView, Observation, Trends, client_of
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.device.routes import Routes, node_view
 from drlctl.runtime.node.machine import NodeMachine
@@ -95,7 +95,8 @@ class Observer:
         end = hosted.manifest.end(decision)
         request.computes_on = (p > 0, q > p, end > q)
         request.uplink_bytes = self.sizes.expected_bytes(hosted, decision, p, request.file_bytes) if p < end else 0
-        request.wan_bytes = self.sizes.expected_bytes(hosted, decision, q, request.file_bytes) if q < end else 0
+        uses_wan = q < end and not self.routes.is_direct(request.task)
+        request.wan_bytes = self.sizes.expected_bytes(hosted, decision, q, request.file_bytes) if uses_wan else 0
         if p < end:
             self.routes.offloads(request, decision, at_s)
 
@@ -116,9 +117,9 @@ class Observer:
         lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         same_route = [other for other in self._requests.values() if other.above_s and other.task.route == request.task.route]
         wait_s = 0.0
-        for index, (own_s, cores) in enumerate(zip(computing_s, up.cores, strict=False)):
+        for index, (own_s, tier) in enumerate(zip(computing_s, TIERS[1:], strict=False)):
             if own_s:
-                earlier_s = sum(other.above_s[index] for other in same_route) / cores
+                earlier_s = sum(other.above_s[index] for other in same_route) / up.cores[tier]
                 before_s = needed_s - sum(computing_s[index:])  # until it is there, and for the last answer to come back
                 wait_s = max(wait_s, earlier_s - before_s - lag_s)
         request.above_s = tuple(computing_s)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from drlctl.runtime import routes
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
 from drlctl.runtime.messages.telemetry import NO_CONTENTION
 from drlctl.runtime.node.device.hedging import device_only
@@ -73,6 +75,16 @@ class Routes:
             task.route = peer.name
         return peer is not None
 
+    def is_direct(self, task: Task) -> bool:
+        """Whether a task's route leads straight to the cloud."""
+        up = self._node.peers.up_for(task)
+        return up is not None and up.leads_to_cloud
+
+    def adapted(self, task: Task, decision: Decision) -> Decision:
+        """The decision for a task's route. On the direct one, the cloud also computes the stages of the edge."""
+        p, q = decision.cuts
+        return replace(decision, cuts=(p, p)) if p < q and self.is_direct(task) else decision
+
     def offloads(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
         """A decision sends a request up. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
         task = request.task
@@ -83,6 +95,9 @@ class Routes:
             slowdowns = {node.tier: node.slowdown(task.hosted.version) for node in self._node.speeds}
             tiers: tuple[Tier, ...] = ("edge", "cloud")
             edge_s, cloud_s = (task.hosted.manifest.expected_s(decision, tier) * (slowdowns.get(tier) or 1.0) for tier in tiers)
+            if up is not None and up.leads_to_cloud:
+                edge_s = cloud_s / self._time_factor(up.last_telemetry[0], task)
+                cloud_s = 0.0
             routes.note_request(self._router.usual, request.uplink_bytes, edge_s, request.wan_bytes, cloud_s)
 
     def _router_for(self, request: DeviceRequest) -> routes.Router:
@@ -97,6 +112,7 @@ class Routes:
             edge=routes.leg_of(view.uplink, view.edge.backlog_s, view.edge.time_factor),
             cloud=routes.leg_of(view.wan, view.cloud.backlog_s, 1.0),
             reaches_cloud=view.cloud.reachable,
+            is_direct=peer.connection.leads_to_cloud,
             cores=max(view.edge.cores, 1),
             num_own=sum(other.uplink_bytes > 0 and other.task.route == peer.name for other in self._requests.values()),
             edge_jobs=view.contention[0],
@@ -119,6 +135,9 @@ class Routes:
         uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
         avoided = self._avoided(up, task, failing, at_s)
         known = {node.tier: node for node in up.telemetry(at_s) if node.tier not in avoided}
+        if up.leads_to_cloud:
+            known = {"edge": known["cloud"]} if "cloud" in known else {}
+            on_edge = in_cloud
         edge = self._edge_view(known["edge"], on_edge, task) if "edge" in known else UNKNOWN_NODE
         cloud = node_view(known["cloud"], in_cloud) if "cloud" in known else UNKNOWN_NODE
         return RouteView(
@@ -132,11 +151,13 @@ class Routes:
         )
 
     def _edge_view(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
-        """A cost model that follows reported speeds has those of the home edge, so other edges are compared with that."""
-        if not self._tells_cores:
-            return node_view(edge, num_own)
-        home = (*self._node.speeds, edge)[1]
-        return node_view(edge, num_own, edge.time_factor_to(home, task.hosted.version), edge.cores)
+        return node_view(edge, num_own, self._time_factor(edge, task), edge.cores) if self._tells_cores else node_view(edge, num_own)
+
+    def _time_factor(self, server: NodeTelemetry, task: Task) -> float:
+        """A cost model that follows reported speeds has those of the home edge, so other servers are compared with that."""
+        home = (*self._node.speeds, server)[1]
+        factor = server.time_factor_to(home, task.hosted.version)
+        return factor * cloud_time_factor(task.hosted.manifest) if server.tier == "cloud" else factor
 
     def _avoided(self, up: Connection, task: Task, avoided: list[Tier], at_s: float) -> list[Tier]:
         """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
@@ -158,6 +179,14 @@ class Routes:
         scheduler = self._node.scheduler
         alone_s = scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
         return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
+
+
+def cloud_time_factor(manifest: Manifest) -> float:
+    """The full model's expected time in the cloud, over that on an edge. Only the simulators' manifests tell them apart."""
+    whole = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1)
+    edge_s = manifest.expected_s(replace(whole, cuts=(0, manifest.num_stages)), "edge")
+    cloud_s = manifest.expected_s(whole, "cloud")
+    return cloud_s / edge_s if 0 < cloud_s < math.inf and 0 < edge_s < math.inf else 1.0
 
 
 def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:

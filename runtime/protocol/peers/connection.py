@@ -338,16 +338,21 @@ class Connection:
         return (self.estimate.delay_s, *(link.delay_s for link in self._links))
 
     @property
-    def cores(self) -> list[int]:
-        """Reported cores of the node and of those above it."""
-        return [node.cores for node in self._nodes]
+    def leads_to_cloud(self) -> bool:
+        """Whether the node has reported that it is the cloud."""
+        return bool(self._nodes) and self._nodes[0].tier == "cloud"
 
     @property
-    def backlogs_s(self) -> list[float]:
+    def cores(self) -> dict[Tier, int]:
+        """Reported cores of the node and of those above it."""
+        return {node.tier: node.cores for node in self._nodes}
+
+    @property
+    def backlogs_s(self) -> dict[Tier, float]:
         """Reported backlog of the node and of those above it."""
-        backlogs_s = [node.backlog_s for node in self._nodes]
+        backlogs_s = {node.tier: node.backlog_s for node in self._nodes}
         if backlogs_s and self._acknowledged is not None:
-            backlogs_s[0] = self._acknowledged[0]
+            backlogs_s[self._nodes[0].tier] = self._acknowledged[0]
         return backlogs_s
 
     @property

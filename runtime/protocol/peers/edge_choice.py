@@ -7,6 +7,7 @@ It keeps its edge until that is lost, stops or moves: a change costs the result 
 After a change, new requests go to the new edge at once. The former edge finishes those that it has, and is then released.
 
 With a rule that chooses routes, the edge that it keeps is its home, for training and models. Requests then go to all edges that are ready.
+The cloud may be among them, but never becomes the home.
 """
 
 from __future__ import annotations
@@ -232,7 +233,7 @@ class EdgeChoice:
         may_stay = not self._refusal(current)
         if may_stay and current.connection.takes_work:
             return current
-        ready = [edge for edge in self._peers.by_name.values() if edge is not current and self._is_ready(edge)]
+        ready = [edge for edge in self._peers.by_name.values() if edge is not current and self._may_be_home(edge)]
         if not ready:
             return current if may_stay else self._nobody
         best = min(ready, key=self._rank)
@@ -247,7 +248,7 @@ class EdgeChoice:
             if edge.successor not in edges:
                 break
             edge = edges[edge.successor]
-            if not edge.successor and self._is_ready(edge):
+            if not edge.successor and self._may_be_home(edge):
                 return edge
         return None
 
@@ -256,6 +257,10 @@ class EdgeChoice:
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
         return bool(edge.successor), place, -len(nodes), _answer_s(edge)
+
+    def _may_be_home(self, edge: Peer) -> bool:
+        is_cloud = edge.offer is not None and any(node.tier == "cloud" for node in edge.offer.load.nodes[:1])
+        return self._is_ready(edge) and not is_cloud
 
     def _is_ready(self, edge: Peer) -> bool:
         return edge.answers and not edge.is_leaving and not self._refusal(edge)
@@ -316,7 +321,7 @@ class EdgeChoice:
             cores=nodes[0].cores,
             backlog_s=nodes[0].backlog_s,
             rate_bytes_per_s=edge.connection.estimate.rate_bytes_per_s if state == IN_USE else 0.0,
-            reaches_cloud=len(nodes) > 1,
+            reaches_cloud=nodes[-1].tier == "cloud",
             num_sent=edge.num_sent,
         )
 

@@ -22,6 +22,7 @@ from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.routes import least_answer_s
 
 
 class _Started(NamedTuple):
@@ -206,9 +207,10 @@ class Scheduler:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
         manifest = hosted.manifest
         end = manifest.end(decision)
-        links = zip(self._above, up.delays_s, strict=False)
-        delay_s = sum(delay_s for (tier, _), delay_s in links if manifest.stage_range(decision, tier)[0] < end)
-        return sum(self.computing_above_s(hosted, decision, up)) + 2 * delay_s
+        delays_s = [delay_s for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end]
+        delay_s, next_delay_s = (*delays_s, 0.0, 0.0)[:2]
+        work_s, next_work_s = (*self.computing_above_s(hosted, decision, up), 0.0, 0.0)[:2]
+        return least_answer_s(delay_s, work_s, next_delay_s, next_work_s)
 
     def _remainder_s(self, task: Task, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""

@@ -58,6 +58,34 @@ def test_requests_take_the_best_route_that_is_there(digits_model: Path, context:
         wait_until(lambda: answer().route == "fast", "the fast edge again")
 
 
+def test_the_cloud_computes_the_stages_of_the_edge_on_the_direct_route(digits_model: Path, context: Context, images: np.ndarray) -> None:
+    """The cloud also answers while no edge does, and does not become the device's home."""
+    topology = Topology(edge=TierConfig(full_model_s=JOB_S), cloud_uplink=LinkConfig(delay_s=FAR_S), peer_timeout_s=10.0)
+    with launch_nodes(topology, digits_model) as nodes, Session(context, nodes.device_address) as device:
+
+        def answer(request_id: int, route: str, cuts: tuple[int, int] = (2, 5)) -> Outcome:
+            decision = msgspec.structs.replace(WHOLE, route=route, cuts=cuts)
+            device.send(Submit(request_id=request_id, model=WHOLE.model, deadline_s=30.0, decision=decision), images[0])
+            outcome = device.receive(30.0)[0]
+            assert outcome.status == "ok", outcome.message
+            return outcome
+
+        def states() -> list[tuple[str, str]]:
+            return [(route.edge, route.state) for route in device.status().routes]
+
+        wait_until(lambda: states() == [("edge", "in use"), ("cloud", "in use")], "both routes")
+        by_edge = answer(0, "edge")
+        direct = answer(1, "cloud")
+        assert (direct.route, direct.decision and direct.decision.cuts) == ("cloud", (2, 2))
+        assert (direct.prediction, direct.confidence) == (by_edge.prediction, pytest.approx(by_edge.confidence))
+        assert direct.breakdown.compute_s[1] == direct.breakdown.transfer_s[1] == direct.link_bytes[1] == 0
+        assert direct.breakdown.compute_s[2] > 0
+        assert direct.breakdown.transfer_s[0] > 2 * FAR_S
+        nodes.processes["edge"].signal(signal.SIGKILL)
+        wait_until(lambda: states() == [("edge", "does not answer"), ("cloud", "in use")], "the loss of the edge")
+        assert answer(2, "", WHOLE.cuts).route == "cloud"
+
+
 def test_a_shared_cell_does_not_run_live(digits_model: Path) -> None:
     with pytest.raises(InvalidConfig, match="cannot share an emulated link"):
         launch_nodes(Topology(devices={"camera": DeviceGroup(count=2, per_cell=2)}), digits_model)

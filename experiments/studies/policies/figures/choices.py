@@ -71,7 +71,7 @@ def _choice(record: Record) -> str:
 def _rates(topology: Topology, records: Sequence[Record]) -> np.ndarray:
     """Rate of each request's uplink at its arrival, bytes/s.  For one that stayed on its device, that is the link to the home edge."""
     devices = topology.names("device")
-    homes = [topology.edges_of(name, index)[0] for index, name in enumerate(devices)]
+    homes = [topology.servers_of(name, index)[0] for index, name in enumerate(devices)]
     links = [(record.seed, topology.uplink_of(devices[record.device], record.route or homes[record.device])) for record in records]
     traces = {(seed, link): draw_trace(link.config.rate, seed, link.name, "up") for seed, link in set(links)}
     return np.array([traces[link].take(int(record.arrival_s / GRID_S), mode="wrap") for link, record in zip(links, records, strict=True)])
