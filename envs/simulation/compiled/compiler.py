@@ -41,10 +41,7 @@ class CompiledLoop(NamedTuple):
     """The functions of loop.py with these names."""
 
     start_all: Callable[..., None]
-    run_all: Callable[..., int]
-    observe_all: Callable[..., None]
-    decide_all: Callable[..., None]
-    take_ended: Callable[..., int]
+    advance_all: Callable[..., tuple[int, int]]
     fork_all: Callable[..., None]
 
 

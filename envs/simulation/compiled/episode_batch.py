@@ -8,21 +8,23 @@ from functools import partial
 import numpy as np
 
 from drlctl.envs.objective import OwnPrice, price_terms, sum_of
-from drlctl.envs.observation_batch import RAW_FIELDS, RawState
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.compiled import loop
 from drlctl.envs.simulation.compiled.compiler import compiled_loop
 from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
+from drlctl.envs.simulation.compiled.observation import CONTENTION, MACHINES, OF_JOB, SIZE
 from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.state import (
-    DEVICE,
     STATE,
+    EndedRequest,
     NodeTimer,
     NumberedTransfer,
     QueuedJob,
     ScheduledEvent,
     SimulatedRequest,
+    Turn,
     Worlds,
     dtype_of,
     records,
@@ -48,8 +50,8 @@ class EpisodeBatch:
         """The training job beside the requests."""
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
         self._forever = np.full(num_envs, np.inf)
-        self._ended = np.empty(0, dtype_of(SimulatedRequest))
-        self._ended_envs = np.empty(0, np.int64)
+        self._nobody = np.zeros(num_envs, np.int64)
+        self._ended = np.empty(0, dtype_of(EndedRequest))
         topology = setup.scenario.topology
         num_nodes = topology.num_devices + topology.num_edges + 1
         num_hops = len(setup.connections)
@@ -75,9 +77,8 @@ class EpisodeBatch:
         """Number of decided requests in each environment."""
         self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
         self._order = np.ascontiguousarray(pool.order[workloads].T)
-        self._examples = pool.examples[workloads]
-        self._examples_in_order = np.ascontiguousarray(np.take_along_axis(self._examples, pool.order[workloads], axis=1).T)
-        first = np.zeros(self.num_envs, np.int64)
+        self._examples = np.ascontiguousarray(np.take_along_axis(pool.examples[workloads], pool.order[workloads], axis=1).T)
+        first = self._nobody
         self.worlds = self.worlds._replace(
             envs=pool.envs[links],
             devices=_rows(pool.devices[None], first),
@@ -91,7 +92,7 @@ class EpisodeBatch:
         if self.job is not None:
             self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
         compiled_loop().start_all(self.worlds, self.job is not None)
-        self.worlds = self._run(self.worlds, self.at_s)
+        self._advance(self._nobody)
 
     @property
     def at_s(self) -> np.ndarray:
@@ -111,22 +112,17 @@ class EpisodeBatch:
         return self.index == self.num_requests
 
     def observe(self) -> RawState:
-        """Let the next requests arrive, and return the devices' observations.  Call it once per request."""
+        """The devices' observations of the requests that have arrived last.  Call it once per request."""
         setup = self.setup
-        examples = self._examples_in_order[self.index]
-        raw = RawState(np.zeros((len(RAW_FIELDS), self.num_envs)))
-        of_job = np.empty((2, self.num_envs))
-        contention = np.empty((3, self.num_envs))
-        machines = np.empty((4, self.num_envs))
-        devices = self.request_ids // setup.scenario.workload.num_requests
-        compiled_loop().observe_all(self.worlds, devices, setup.more_bytes[examples], raw.matrix, contention, machines, of_job)
         topology = setup.scenario.topology
-        raw.machines = machines if topology.has_named_nodes or topology.has_direct_route else None
-        raw.contention = contention if len(setup.connections) > 2 else None  # a device with one route is alone
+        rows = np.ascontiguousarray(self._observed.T)
+        raw = RawState(rows[:CONTENTION])
+        raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # a device with one route is alone
+        raw.machines = rows[MACHINES:OF_JOB] if topology.has_named_nodes or topology.has_direct_route else None
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
-        raw.file_bytes = setup.file_bytes[examples] if setup.file_bytes is not None else None
-        raw.job = self.job.observe(self.at_s, *of_job) if self.job is not None else None
+        raw.file_bytes = setup.file_bytes[self._examples[self.index]] if setup.file_bytes is not None else None
+        raw.job = self.job.observe(self.at_s, *rows[OF_JOB:]) if self.job is not None else None
         return raw
 
     def decide(self, actions: np.ndarray) -> EndedBatch:
@@ -137,10 +133,9 @@ class EpisodeBatch:
         setup = self.setup
         if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
-        compiled_loop().decide_all(self.worlds, setup.answers.exit_paths(actions, self._examples_in_order[self.index]), *setup.demands)
+        exit_paths = setup.answers.exit_paths(actions, self._examples[self.index])
         self.index += 1
-        self.worlds = self._run(self.worlds, self._forever if self.over else self.at_s)
-        return self._take_ended(self.worlds)
+        return self._advance(exit_paths)
 
     def pending_cost(self) -> np.ndarray:
         """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
@@ -150,7 +145,7 @@ class EpisodeBatch:
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
         compiled_loop().fork_all(worlds, forks)
-        ended = self._take_ended(self._run(forks, self._forever))
+        _, ended = self._run(forks, self._turn(self.num_requests, self._nobody))
         return np.bincount(ended.env, ended.cost, self.num_envs)
 
     def copy(self) -> EpisodeBatch:
@@ -160,29 +155,40 @@ class EpisodeBatch:
         other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in STATE})
         return other
 
-    def _run(self, worlds: Worlds, arrival_s: np.ndarray) -> Worlds:
-        """Simulate until these arrivals.  The result has longer lists if that was needed."""
-        while reasons := compiled_loop().run_all(worlds, arrival_s):
+    def _advance(self, exit_paths: np.ndarray) -> EndedBatch:
+        turn = self._turn(self.index, exit_paths)
+        self._observed = turn.observed
+        self.worlds, ended = self._run(self.worlds, turn)
+        return ended
+
+    def _turn(self, index: int, exit_paths: np.ndarray) -> Turn:
+        """Until the request with this index arrives; until all have ended if there is none."""
+        arriving = self._forever, self._nobody, self._nobody
+        if index < self.num_requests:
+            arriving = self._arrival_s[index], self._order[index], self._examples[index]
+        return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, np.zeros((self.num_envs, SIZE)))
+
+    def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, EndedBatch]:
+        """The resulting worlds have longer lists if that was needed."""
+        num_ended = 0
+        while True:
+            if len(self._ended) < worlds.requests.size:
+                self._ended = np.resize(self._ended.view(np.uint8), worlds.requests.size * self._ended.itemsize).view(self._ended.dtype)
+            reasons, num_ended = compiled_loop().advance_all(worlds, turn, self._ended, num_ended)
+            if not reasons:
+                return worlds, self._priced(_copied(self._ended[:num_ended]))
             # a ring keeps all its entries in place if it is repeated
             names = [name for reason, name in _GROWN.items() if reasons & reason]
             worlds = worlds._replace(**{name: _doubled(getattr(worlds, name)) for name in names})
             if reasons & loop.AGGREGATED and self.job is not None:
                 self.job.begin_next(worlds.envs)
-        return worlds
 
-    def _take_ended(self, worlds: Worlds) -> EndedBatch:
-        if len(self._ended) < worlds.requests.size:
-            self._ended = np.empty(worlds.requests.size, self._ended.dtype)
-            self._ended_envs = np.empty(worlds.requests.size, np.int64)
-        num = compiled_loop().take_ended(worlds, self._ended, self._ended_envs)
-        ended = _copied(self._ended[:num])
-        envs = self._ended_envs[:num].copy()
-        ids = ended["nodes"][:, DEVICE] * self.setup.scenario.workload.num_requests + ended["number"]
-        quantities = EndedQuantities(self.setup, ended, self._examples[envs, ids])
+    def _priced(self, ended: np.ndarray) -> EndedBatch:
+        quantities = EndedQuantities(self.setup, ended)
         terms = self._price(quantities)
         return EndedBatch(
-            env=envs,
-            request=ids,
+            env=ended["env"],
+            request=ended["id"],
             cost=sum_of(terms, quantities),
             terms=terms,
             latency_s=ended["duration_s"],

@@ -6,12 +6,28 @@ Lists have a fixed size here. If one might overflow, a function returns early wi
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, routing, servers, state, workers
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, TRAINER, UPLINK, Demand, ScheduledEvent, World, Worlds
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    NO_REQUEST,
+    TRAINER,
+    UPLINK,
+    WAN,
+    Constants,
+    Demand,
+    EndedRequest,
+    ScheduledEvent,
+    SimulatedRequest,
+    Turn,
+    World,
+    Worlds,
+)
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.protocol.peers import heartbeat
 
@@ -27,43 +43,18 @@ def start_all(worlds: Worlds, has_job: bool) -> None:
         _start(world_of(worlds, index), has_job)
 
 
-def run_all(worlds: Worlds, arrival_s: Any) -> int:
-    """Simulate until the next requests are observed, which arrive at `arrival_s` [N]; if that is infinite, until all have ended."""
-    reasons = 0
-    for index in range(len(worlds.envs)):
-        reasons |= _run(world_of(worlds, index), arrival_s[index])
-    return reasons
+def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple[int, int]:
+    """Carry out the decisions, simulate until the next requests arrive, and observe those.
 
-
-def observe_all(worlds: Worlds, devices: Any, more_bytes: Any, raw: Any, contention: Any, machines: Any, of_job: Any) -> None:
-    """Let the next requests arrive at `devices` [N].
-
-    Their observations go into `raw`, `contention` and `machines`, as in RawState, the job's steps and bytes into `of_job` [2, N].
+    Appends the requests that have ended to the first `num_ended` of `ended`. Returns the reasons for an early return, and the new number.
+    Each environment does all of this at once, while its state is in the processor's cache.
     """
+    all_reasons = 0
     for index in range(len(worlds.envs)):
-        _observe(
-            world_of(worlds, index),
-            devices[index],
-            more_bytes[index],
-            raw[:, index],
-            contention[:, index],
-            machines[:, index],
-            of_job[:, index],
-        )
-
-
-def decide_all(worlds: Worlds, exit_paths: Any, demands: Any, per_file_byte: Any) -> None:
-    """Decide the observed requests: `exit_paths` [N] are indices into the other two."""
-    for index in range(len(worlds.envs)):
-        _decide(world_of(worlds, index), exit_paths[index], demands, per_file_byte)
-
-
-def take_ended(worlds: Worlds, ended: Any, envs: Any) -> int:
-    """Copy the requests that have ended since the last call into `ended`, and their environments into `envs`. Returns their number."""
-    num = 0
-    for index in range(len(worlds.envs)):
-        num = _take_ended(world_of(worlds, index), index, ended, envs, num)
-    return num
+        if worlds.envs[index].num_arrived <= turn.num_decided:
+            reasons, num_ended = _advance(world_of(worlds, index), turn, index, ended, num_ended)
+            all_reasons |= reasons
+    return all_reasons, num_ended
 
 
 def fork_all(worlds: Worlds, forks: Worlds) -> None:
@@ -102,18 +93,29 @@ def _start(world: World, has_job: bool) -> None:
         _plan(world, node)
 
 
-def _observe(world: World, node: int, more_bytes: float, raw: Any, contention: Any, machines: Any, of_job: Any) -> None:
+def _advance(world: World, turn: Turn, index: int, ended: Any, num_ended: int) -> tuple[int, int]:
+    if world.env.undecided != NO_REQUEST:
+        _decide(world, turn.exit_paths[index], turn.demands, turn.per_file_byte)
+    reasons = _run(world, turn.arrival_s[index])
+    if reasons:
+        return reasons, num_ended
+    num_ended = _take_ended(world, index, ended, num_ended)
+    if turn.arrival_s[index] < math.inf:
+        example = turn.examples[index]
+        _observe(world, turn.ids[index] // world.env.constants.requests_per_device, example, turn.more_bytes[example], turn.observed[index])
+    return 0, num_ended
+
+
+def _observe(world: World, node: int, example: int, more_bytes: float, observed: MutableSequence[float]) -> None:
     env = world.env
     gap_s = env.now_s - world.devices[node].arrived_at_s if world.devices[node].num_arrived else env.constants.deadline_s
     request = device.on_arrival(world, node, more_bytes)
+    request.example = example
+    env.num_arrived += 1
     env.undecided = request.place
     routing.choose(world, request)
-    observation.observe(world, request, gap_s, raw)
-    observation.observe_contention(world.hops[request.hops[UPLINK]], raw, contention)
-    observation.observe_machines(world, request, machines)
+    observation.observe(world, request, gap_s, observed)
     _plan(world, node)
-    of_job[0] = workers.steps_left_s(env)
-    of_job[1] = observation.update_bytes(world)
 
 
 def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_byte: Sequence[Demand]) -> None:
@@ -140,16 +142,35 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
         device.add_ended(env, request)
 
 
-def _take_ended(world: World, index: int, ended: Any, envs: Any, num: int) -> int:
+def _take_ended(world: World, index: int, ended: Sequence[EndedRequest], num: int) -> int:
     env = world.env
     while env.first_ended != NO_REQUEST:
         request = world.requests[env.first_ended]
         env.first_ended = request.following
-        ended[num] = request
-        envs[num] = index
+        ended[num].env = index
+        _describe(env.constants, request, ended[num])
         num += 1
         release(world, request.place)
     return num
+
+
+def _describe(constants: Constants, request: SimulatedRequest, ended: EndedRequest) -> None:
+    has_backup = request.backup_path >= 0
+    ended.id = request.nodes[DEVICE] * constants.requests_per_device + request.number
+    ended.example = request.example
+    ended.decided_path = request.exit_path
+    ended.final_path = request.backup_path if has_backup else request.exit_path
+    ended.duration_s = request.duration_s
+    ended.latency_s = request.duration_s if request.is_answered else constants.deadline_s
+    ended.miss = 1.0 - request.is_answered
+    ended.joules = request.joules
+    ended.uplink_bytes = request.demand.sent_bytes[UPLINK] * request.was_sent
+    ended.wan_bytes = request.demand.sent_bytes[WAN] * (request.is_answered and not has_backup)
+    ended.is_answered = request.is_answered
+    ended.is_decided = request.is_decided
+    ended.was_sent = request.was_sent
+    ended.has_computed = request.busy_s > 0
+    ended.is_late_cascade = has_backup and request.demand.is_unsure
 
 
 def _fork(world: World, fork: World) -> None:
@@ -168,6 +189,7 @@ def _fork(world: World, fork: World) -> None:
     for hop in range(len(world.hops)):
         _copy(world.transfers[hop], fork.transfers[hop], world.hops[hop].num_transfers)
     fork.env.steps.last_s = -math.inf
+    fork.env.undecided = NO_REQUEST
     if env.undecided != NO_REQUEST and world.requests[env.undecided].is_open:
         request = fork.requests[env.undecided]
         device.remove_open(fork, request)

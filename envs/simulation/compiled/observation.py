@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import MutableSequence, Sequence
+from collections.abc import MutableSequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
 from drlctl.envs.simulation.compiled import device, hops, routing, workers
@@ -31,10 +31,12 @@ from drlctl.runtime.protocol.reports.trends import next_averages
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """The rows, in the order of RAW_FIELDS."""
+CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 3, 7, 9))
+"""The first rows of `RawState.contention` and `RawState.machines`, and of the job's steps and bytes that are left; the number of rows."""
 
 
 def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
-    """Write the observation of the request that has just arrived into a column of zeros. `gap_s`: as for `next_trends`."""
+    """Write the observation of the request that has just arrived into SIZE zeros. `gap_s`: as for `next_trends`."""
     env = world.env
     node = request.nodes[DEVICE]
     state = world.devices[node]
@@ -47,28 +49,29 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
     _observe_requests(world, state.first_open, hop, raw)
     _observe_links(world, hop, raw)
-    _observe_servers(world, hop, routing.is_usable(world, hop, request), raw)
+    reaches_edge = routing.is_usable(world, hop, request)
+    _observe_servers(world, hop, reaches_edge, raw)
     _observe_trends(state.trends, gap_s, raw)
+    _observe_contention(world.hops[hop], raw)
+    _observe_machines(world, request, reaches_edge, raw)
+    raw[OF_JOB] = workers.steps_left_s(env)
+    raw[OF_JOB + 1] = _update_bytes(world)
 
 
-def observe_contention(uplink: Hop, raw: Sequence[float], contention: MutableSequence[float]) -> None:
-    """Write the contention that belongs to an observation."""
+def _observe_contention(uplink: Hop, raw: MutableSequence[float]) -> None:
     report = uplink.above
     waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
     jobs = contention_of(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
     for row in range(len(jobs)):
-        contention[row] = jobs[row]
+        raw[CONTENTION + row] = jobs[row]
 
 
-def observe_machines(world: World, request: SimulatedRequest, machines: MutableSequence[float]) -> None:
-    """Write the column of `RawState.machines`."""
+def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:
     own = world.nodes[request.nodes[DEVICE]]
-    edge = world.nodes[request.nodes[EDGE]]
-    is_known = routing.is_usable(world, request.hops[UPLINK], request)
-    machines[0] = routing.time_factor(world, request.nodes[EDGE]) if is_known else 1.0
-    machines[1] = own.time_factor
-    machines[2] = edge.cores if is_known else 0
-    machines[3] = own.cores
+    raw[MACHINES] = routing.time_factor(world, request.nodes[EDGE]) if reaches_edge else 1.0
+    raw[MACHINES + 1] = own.time_factor
+    raw[MACHINES + 2] = world.nodes[request.nodes[EDGE]].cores if reaches_edge else 0
+    raw[MACHINES + 3] = own.cores
 
 
 def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[float]) -> None:
@@ -103,7 +106,7 @@ def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> Non
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.age_s(uplink.estimate, now_s)
-    raw[UPLINK_OVERDUE] = 0.0 if update_bytes(world) else link_estimate.overdue_s(uplink.estimate, hops.transfers_of(world, index), now_s)
+    raw[UPLINK_OVERDUE] = 0.0 if _update_bytes(world) else link_estimate.overdue_s(uplink.estimate, hops.transfers_of(world, index), now_s)
     raw[WAN_RATE] = uplink.above.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.above.wan_delay_s
     raw[WAN_AGE] = uplink.above.wan_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
@@ -131,7 +134,7 @@ def _observe_servers(world: World, index: int, reaches_edge: bool, raw: MutableS
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 
 
-def update_bytes(world: World) -> int:
+def _update_bytes(world: World) -> int:
     """Bytes of the training job's update that are not acknowledged."""
     for transfer in hops.transfers_of(world, TRAINER):
         if transfer.number == world.env.steps.transfer:

@@ -82,6 +82,7 @@ def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manif
     fixed_s, per_byte_s = files.decode_s["device"] if files is not None else (0.0, 0.0)
     return Constants(
         deadline_s=scenario.workload.deadline_s,
+        requests_per_device=scenario.workload.num_requests,
         base_s=profile.overheads.base_s,
         max_in_flight=topology.max_in_flight,
         most_routes=1 if topology.routing_in_force == "home" else topology.num_edges + topology.has_direct_route,

@@ -109,8 +109,10 @@ class VectorSim:
             self._decide_taus(tau_rows)
         ended = self._batch.decide(np.asarray(actions, dtype=np.int64))
         over = self._batch.over
-        loss_drop = np.zeros(self.num_envs) if self.job is None else self.job.take_loss_drop()
-        job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
+        loss_drop, job_reward = np.zeros((2, self.num_envs))
+        if self.job is not None:
+            loss_drop = self.job.take_loss_drop()
+            job_reward -= job_price(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))
             self._batch.start(self._pool, workloads, links, self._tau)

@@ -37,6 +37,7 @@ class Constants:
     """What the scenario and the profile say."""
 
     deadline_s: float
+    requests_per_device: int
     base_s: float
     """From an observation to its decision."""
     max_in_flight: int
@@ -97,6 +98,7 @@ class SimulatedRequest:
     edge_s: float
     """Its work on the usual edge. `demand` has that on the nodes of its route."""
     arrival_s: float
+    example: int
     more_bytes: float
     """By which its picture file is larger than the mean."""
     expires_at_s: Annotated[list[float], 3]
@@ -117,6 +119,32 @@ class SimulatedRequest:
     busy_s: float
     """Of the device's processor."""
     joules: float
+
+
+@dataclass(slots=True)
+class EndedRequest:
+    """What the caller gets of a request."""
+
+    env: int
+    id: int
+    """In its episode (envs/workload.py)."""
+    example: int
+    decided_path: int
+    final_path: int
+    """The exit path of its backup, or else the decided one."""
+    duration_s: float
+    latency_s: float
+    """The deadline if it has no answer."""
+    miss: float
+    joules: float
+    uplink_bytes: float
+    wan_bytes: float
+    is_answered: bool
+    is_decided: bool
+    was_sent: bool
+    has_computed: bool
+    """Whether the device has."""
+    is_late_cascade: bool
 
 
 @dataclass(slots=True)
@@ -335,6 +363,7 @@ class Environment:
     """Index into `World.background_s`, where each episode ends with an infinite time."""
 
     num_open: int = 0
+    num_arrived: int = 0
     undecided: int = NO_REQUEST
     """The request that was observed last, until its decision."""
     first_ended: int = NO_REQUEST
@@ -384,6 +413,25 @@ class Worlds(NamedTuple):
     rates: Any
     background_s: Any
     backups_s: Any
+
+
+class Turn(NamedTuple):
+    """What happens between two observations of N environments."""
+
+    num_decided: int
+    """Requests of each environment, with this decision."""
+    exit_paths: Any
+    """[N] of the decisions, indices into the next two."""
+    demands: Any
+    per_file_byte: Any
+    arrival_s: Any
+    """[N] of the next requests, like the next two. If it is infinite, no request comes, and all others end."""
+    ids: Any
+    examples: Any
+    more_bytes: Any
+    """By example."""
+    observed: Any
+    """[N, observation.SIZE] zeros for their observations."""
 
 
 STATE = Worlds._fields[: Worlds._fields.index("rates")]

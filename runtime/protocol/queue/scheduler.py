@@ -207,7 +207,9 @@ class Scheduler:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
         manifest = hosted.manifest
         end = manifest.end(decision)
-        delays_s = [delay_s for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end]
+        delays_s = [
+            delay_s for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end
+        ]
         delay_s, next_delay_s = (*delays_s, 0.0, 0.0)[:2]
         work_s, next_work_s = (*self.computing_above_s(hosted, decision, up), 0.0, 0.0)[:2]
         return least_answer_s(delay_s, work_s, next_delay_s, next_work_s)

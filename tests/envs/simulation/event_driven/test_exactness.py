@@ -157,7 +157,12 @@ FLEETS = {
     **{f"routes by {rule}": {"topology__num_devices": 5, "topology__edges": UNEQUAL, "topology__routing": rule} for rule in ROUTINGS},
     "links of their own": {"topology__num_devices": 3, "topology__edges": APART},
     "a direct link to the cloud": {"topology__num_devices": 7, "topology__cloud_uplink": OWN_LINK},
-    "edges and the cloud in turn": {"topology__num_devices": 3, "topology__edges": UNEQUAL, "topology__cloud_uplink": OWN_LINK, "topology__routing": "round-robin"},
+    "edges and the cloud in turn": {
+        "topology__num_devices": 3,
+        "topology__edges": UNEQUAL,
+        "topology__cloud_uplink": OWN_LINK,
+        "topology__routing": "round-robin",
+    },
     "unequal devices in cells": {"topology__edges": UNEQUAL, "topology__devices": IN_CELLS},
 }
 
