@@ -94,7 +94,7 @@ class RawState:
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
-    `contention` is float64 [3, N], as in Observation, or None if all are 0.
+    `contention` is float64 [4, N]: `Observation.contention`, then `num_other_devices`; or None if all are 0.
     """
 
     __slots__ = ("contention", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
@@ -168,7 +168,8 @@ class RawState:
         file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
         tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
-        contention = np.array(observation.contention).reshape(-1, 1) if any(observation.contention) else None
+        others = _contention(observation)
+        contention = np.array(others).reshape(-1, 1) if any(others) else None
         own = _machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         return cls(matrix, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
@@ -187,7 +188,7 @@ class RawState:
         tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
-        contention = np.array([observation.contention for observation in observations]).T
+        contention = np.array(list(map(_contention, observations))).T
         machines = list(map(_machines, observations))
         return cls(
             matrix,
@@ -266,6 +267,10 @@ def _values(observation: Observation) -> tuple[float, ...]:
 def trend_rows(trends: Trends) -> tuple[float, ...]:
     """The rows TREND_ROWS."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
+
+
+def _contention(observation: Observation) -> tuple[float, ...]:
+    return *observation.contention, float(observation.num_other_devices)
 
 
 def _machines(observation: Observation) -> tuple[float, float, float, float]:

@@ -89,16 +89,17 @@ USUAL_QUEUE_FACTORS: QueueFactors = (1.0, 0.3, 6.0)
 
 
 class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Factors of the queue price for devices that share servers.  The defaults did best of about 20 in six simulated fleets."""
+    """Factors of the queue price for devices that share servers."""
 
-    edge: NotNegative = 5.0
+    edge: NotNegative = 4.5
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
-    wan: NotNegative = 8.0
+    wan: NotNegative = 10.0
     """The same for the link from the edge to the cloud."""
-    cloud: NotNegative = 5.0
+    cloud: NotNegative = 10.0
     """The same for the cloud."""
-    margin: NotNegative = 0.0
-    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline. 0: never."""
+    margin: NotNegative = 0.35
+    """Among very many devices, an offloaded request pays for the risk of a miss if it is expected to end within about this share of its
+    deadline. Among 20 the share is half as large. 0: never."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

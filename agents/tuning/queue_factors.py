@@ -57,8 +57,6 @@ _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 _FLEET_ROUNDS = 5
 """A fleet has seven factors in place of three."""
 _FLEET_SPREAD = 0.8
-_FIRST_MARGIN = 0.1
-"""The usual margin is 0, from which a search in logarithms cannot start."""
 
 
 def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
@@ -96,7 +94,7 @@ def tuned_fleet_factors(
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or catalogued(scenario, profile).decisions
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
-    centre, seeds = _search(scenario, profile, decisions, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
+    centre, seeds = _search(scenario, profile, decisions, usual, _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-1], 0.0)])
     device, uplink, edge, *of_fleet = _rounded(rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)

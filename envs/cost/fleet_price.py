@@ -5,7 +5,10 @@ For the edge, the wan and the cloud, a decision pays
     price of a second * time that it occupies this resource * jobs of other devices there * factor
 
 because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/peers/contention.py).
-So a price rises until enough devices go elsewhere, and nobody needs to know how many devices there are.
+So a price rises until enough devices go elsewhere.
+
+Until the next report, the others add work that no device knows of.  So in a crowd, a decision also pays for the risk of a miss, and
+more for its own queues.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """
@@ -21,7 +24,18 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
 
+HALF_CROWD = 20.0
+"""With so many other devices, the prices of a crowd count half."""
+CROWD_QUEUE_FACTORS = (0.3, 0.0, 4.0)
+"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves.
+They, HALF_CROWD and the usual FleetFactors cost least on average in eight simulated fleets (docs/concepts/fleets.md)."""
 _NO_MARGIN_S = 1e-9
+
+
+def crowd_of(contention: FloatArray) -> FloatArray:
+    """[N] from `RawState.contention`: 0 for a device that is alone, and nearly 1 among hundreds."""
+    crowd: FloatArray = contention[3] / (contention[3] + HALF_CROWD)
+    return crowd
 
 
 class FleetPrice:
@@ -38,15 +52,18 @@ class FleetPrice:
 
     def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
         """[D, N] the price of the time that other devices lose."""
-        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention, MAX_COUNT) * factors[:3]
+        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[:3], MAX_COUNT) * factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := machine_factors(self._cost_model, raw)) is not None:
             jobs[0] *= machines[2]
         prices: FloatArray = self._prices @ jobs.astype(self._prices.dtype)
         return prices
 
-    def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, factors: FloatArray) -> FloatArray:
-        """[D, N] the price of a miss that is not predicted.  Its probability is a half at the deadline, and falls exponentially before."""
-        spare = np.maximum(deadline_s - latency_s, 0.0) / (factors[3] * deadline_s + _NO_MARGIN_S)
-        prices: FloatArray = self._of_miss * (factors[3] > 0) * (1 - miss) * np.exp(-spare) / 2
+    def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
+        """[D, N] the price of a miss that is not predicted.  `margin` [N] is a share of the deadline.
+
+        The probability is a half at the deadline, and falls by a factor of e with each margin before it.
+        """
+        spare = np.maximum(deadline_s - latency_s, 0.0) / (margin * deadline_s + _NO_MARGIN_S)
+        prices: FloatArray = self._of_miss * (margin > 0) * (1 - miss) * np.exp(-spare) / 2
         return prices

@@ -41,7 +41,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
-from drlctl.envs.cost.fleet_price import FleetPrice
+from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, crowd_of
 from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, machine_factors, tensor_terms, time_factor, uses_of
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
@@ -164,7 +164,7 @@ class Predictor:
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
         self._queue_prices = (cost_model.objective.latency_per_s * np.array(cost_model.queue_factors)).astype(dtype)
         self._fleet = FleetPrice(cost_model, dtype)
-        self._has_margin = bool(self._fleet.factors[-1].any())
+        self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _without_links(cost_model)
         alone_s = cost_model.mean("device_s")[self._without_uplink[:, 0]] * cost_model.cores("device").load_factor
         self._overloaded_gap_s = float(alone_s.min()) / OVERLOAD if cost_model.relieves_overload and len(alone_s) else 0.0
@@ -250,16 +250,15 @@ class Predictor:
 
         `factors` [3, N] or [7, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
         """
-        if factors is None:
-            later = (self._queue_prices @ timeline.imposed_s.reshape(3, -1)).reshape(timeline.cost.shape)
-        else:
-            later = (self.cost_model.objective.latency_per_s * factors[:3, None] * timeline.imposed_s).sum(axis=0)
-        cost: FloatArray = timeline.cost + later
+        raw = timeline.contended
+        prices = self._queue_prices if factors is None else self.cost_model.objective.latency_per_s * factors[:3]
+        if raw is None or raw.contention is None:
+            return _with_later(timeline, prices)
         of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
-        if timeline.contended is not None:
-            cost += self._fleet.of_others(timeline.contended, of_fleet)
-        if self._has_margin if factors is None else of_fleet[-1].any():
-            cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet)
+        crowd = crowd_of(raw.contention).astype(self._dtype)
+        cost = _with_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))
+        cost += self._fleet.of_others(raw, of_fleet)
+        cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet[3] * crowd)
         return cost
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
@@ -348,6 +347,14 @@ class _FileEffects:
         """[N]; None if the states have no sizes of pictures."""
         input_bytes = raw.input_bytes
         return None if input_bytes is None else input_bytes - self._mean_bytes
+
+
+def _with_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
+    """[D, N] the cost, plus the imposed delays at these prices of a second, [3] or [3, N]."""
+    imposed_s = timeline.imposed_s
+    later = prices @ imposed_s.reshape(3, -1) if prices.ndim == 1 else (prices[:, None] * imposed_s).sum(axis=0)
+    cost: FloatArray = timeline.cost + later.reshape(timeline.cost.shape)
+    return cost
 
 
 def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

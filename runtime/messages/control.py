@@ -34,6 +34,8 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
     others_shares: tuple[Fraction, ...] = ()
     """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/protocol/peers/contention.py)."""
+    num_others: Count = 0
+    """Nodes below it, beside the receiver, that have lately sent a heartbeat."""
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):

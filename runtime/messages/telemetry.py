@@ -135,8 +135,9 @@ class RouteView(msgspec.Struct, frozen=True, kw_only=True):
     uplink: LinkView
     wan: LinkView
     neighbours_load: NotNegative = 0.0
-    """As in Observation, like the next."""
+    """As in Observation, like the next two."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
+    num_other_devices: Count = 0
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
@@ -224,3 +225,5 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The edge that the device's rule has chosen (runtime/routes.py). The fields above are those of this route."""
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
+    num_other_devices: Count = 0
+    """Those that use the edge too, and are not idle."""

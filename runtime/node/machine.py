@@ -138,7 +138,8 @@ class NodeMachine:
                 self.down.is_node(event.peer, event.at_s, message.beside)
                 load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
                 share = self.down.others_share(event.peer, event.at_s)
-                return [self.down.control(event.peer, self.pong(message.sequence, event.at_s, load, share))]
+                pong = self.pong(message.sequence, event.at_s, load, share, self.down.num_others(event.peer, event.at_s))
+                return [self.down.control(event.peer, pong)]
             case messages.Leaving():
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
@@ -321,12 +322,14 @@ class NodeMachine:
         """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
         return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
 
-    def pong(self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0) -> messages.Pong:
+    def pong(self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0) -> messages.Pong:
         """The answer to the ping with this number."""
         up = self.peers.up
         links = up.link_views(at_s) if up is not None else ()
         shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
-        return messages.Pong(sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load, others_shares=shares)
+        return messages.Pong(
+            sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load, others_shares=shares, num_others=num_others
+        )
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status. `request_id`: that of the question."""

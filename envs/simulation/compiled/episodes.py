@@ -29,7 +29,7 @@ from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import draw_all_requests, draw_background
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import line_of
-from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, RecentJobs
+from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.routes import new_router
 from drlctl.runtime.topology import LinkConfig, Topology
@@ -140,5 +140,6 @@ def _nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
             factor = topology.group(tier, name).time_factor
             cores = setup.profile.cores(topology, tier, name)
             max_waiting = topology.tier(tier).max_waiting
-            nodes.append(NodeWorkers(level, first, last - first, factor, cores.number, cores.speedup, max_waiting, _no_jobs(topology)))
+            counts = _no_jobs(topology), NodeCount(WINDOW_PERIODS * topology.telemetry_period_s)
+            nodes.append(NodeWorkers(level, first, last - first, factor, cores.number, cores.speedup, max_waiting, *counts))
     return nodes

@@ -246,6 +246,7 @@ def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> N
     hop.above.mean_jobs = event.above.mean_jobs
     hop.above.others_share = event.above.others_share
     hop.above.others_load = event.above.others_load
+    hop.above.num_others = event.above.num_others
     if world.nodes[hop.upper].tier == EDGE:
         _copy_above(event.above, hop.above)
     if event.transfer < 0 and event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):

@@ -31,7 +31,7 @@ from drlctl.runtime.protocol.reports.trends import next_averages
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """The rows, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 3, 7, 9))
+CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 4, 8, 10))
 """The first rows of `RawState.contention` and `RawState.machines`, and of the job's steps and bytes that are left; the number of rows."""
 
 
@@ -64,6 +64,7 @@ def _observe_contention(uplink: Hop, raw: MutableSequence[float]) -> None:
     jobs = contention_of(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
     for row in range(len(jobs)):
         raw[CONTENTION + row] = jobs[row]
+    raw[CONTENTION + len(jobs)] = report.num_others
 
 
 def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:

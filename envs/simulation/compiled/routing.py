@@ -109,5 +109,4 @@ def _update_route(world: World, index: int) -> None:
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
     route.cloud.queue_s = wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     route.cloud.delay_s = report.wan_delay_s
-    route.cloud.backlog_s = report.cloud.backlog_s
     route.edge_jobs = contention_of(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]

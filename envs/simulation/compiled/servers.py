@@ -113,6 +113,8 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
     pong.above.mean_jobs = contention.mean_jobs(server.jobs, now_s)
     pong.above.others_share = contention.others_share(server.jobs, hop.jobs_above, now_s)
+    hop.window = contention.count_node(server.below, hop.window, now_s)
+    pong.above.num_others = contention.num_others(server.below)
     if hop.lower >= len(world.devices):
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:

@@ -16,7 +16,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 import numpy as np
 
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
-from drlctl.runtime.protocol.peers.contention import RecentJobs
+from drlctl.runtime.protocol.peers.contention import NodeCount, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
 from drlctl.runtime.routes import Route, Router
@@ -170,6 +170,7 @@ class NodeWorkers:
     speedup: float
     max_waiting: int
     jobs: RecentJobs
+    below: NodeCount
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
@@ -201,11 +202,12 @@ class QueueReport:
 
 @dataclass(slots=True)
 class AboveReport:
-    """What a Pong tells beside the node's own queue. That of the cloud has only the first three."""
+    """What a Pong tells beside the node's own queue. That of the cloud has only the first four."""
 
     mean_jobs: float = 0.0
     others_share: float = 0.0
     others_load: float = 0.0
+    num_others: int = 0
     cloud_jobs: float = 0.0
     cloud_share: float = 0.0
     wan_jobs: float = 0.0
@@ -289,6 +291,8 @@ class Hop:
     """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`."""
     counted_at_s: float = -math.inf
     others_load: float = 0.0
+    window: int = -1
+    """In which the upper node has last counted the lower."""
 
 
 @dataclass(slots=True)

@@ -84,6 +84,7 @@ class Observer:
             contention=route.contention,
             route=route.name,
             routes=routes,
+            num_other_devices=route.num_other_devices,
         )
 
     # ------------------------------------------------------------ after the decision

@@ -110,7 +110,7 @@ class Routes:
     def _route(self, peer: Peer, view: RouteView) -> routes.Route:
         return routes.Route(
             edge=routes.leg_of(view.uplink, view.edge.backlog_s, view.edge.time_factor),
-            cloud=routes.leg_of(view.wan, view.cloud.backlog_s, 1.0),
+            cloud=routes.leg_of(view.wan, 0.0, 1.0),
             reaches_cloud=view.cloud.reachable,
             is_direct=peer.connection.leads_to_cloud,
             cores=max(view.edge.cores, 1),
@@ -148,6 +148,7 @@ class Routes:
             wan=replace(wan, outstanding_bytes=wan_bytes),
             neighbours_load=up.others_load,
             contention=_contention(up, edge, cloud, wan) if any(up.others_shares) else NO_CONTENTION,
+            num_other_devices=up.num_others,
         )
 
     def _edge_view(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:

@@ -48,7 +48,8 @@ class Connection:
         self.others_load = 0.0
         """As in the last Pong."""
         self.others_shares: tuple[float, ...] = ()
-        """The same."""
+        """The same, like the next."""
+        self.num_others = 0
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         self._bytes_of = bytes_of
         self._notes: list[Note] = []
@@ -264,6 +265,7 @@ class Connection:
         self._pong_at_s = at_s
         self.others_load = pong.others_load
         self.others_shares = pong.others_shares
+        self.num_others = pong.num_others
         self._acknowledged = None
 
     def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:

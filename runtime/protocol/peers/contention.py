@@ -4,6 +4,8 @@
     its Pong              has this number, and the share of the jobs that came from other nodes than the receiver
     a device              multiplies the two
 
+Jobs tell of a rush only after it has begun. So a server also reports how many other nodes send it heartbeats.
+
 Requests that clients send directly to a server do not count, so a device that is alone sees no contention.
 The compiled simulator compiles this module. Source: Little, A proof for the queuing formula L = lambda W, Operations Research 1961.
 """
@@ -17,6 +19,8 @@ MEMORY_PERIODS = 8.0
 """Time constant of the means, in periods of heartbeats. In simulated fleets, 4 and 16 were within 2 %, and 1 cost up to 10 % more."""
 PRESENT_WEIGHT = 0.2
 """Weight of the jobs that wait now, beside the mean. Without them, simulated fleets cost up to 4 % more."""
+WINDOW_PERIODS = 2.0
+"""Length of a window in which nodes are counted, in periods of heartbeats. An idle node sends so few that it rarely counts."""
 
 
 @dataclass(slots=True)
@@ -46,6 +50,32 @@ def others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> float:
     """The share of the recent jobs that came from others. The next own job counts too, so the share is 0 after a long silence."""
     number = of_all.number * _left(of_all, at_s)
     return max(0.0, number - own.number * _left(own, at_s)) / (number + 1)
+
+
+@dataclass(slots=True)
+class NodeCount:
+    """The different nodes that have sent a heartbeat in this window of time, and in the one before."""
+
+    window_s: float
+    window: int = 0
+    number: int = 0
+    number_before: int = 0
+
+
+def count_node(count: NodeCount, last_window: int, at_s: float) -> int:
+    """A heartbeat has arrived. Returns its window. `last_window`: that of the node's last one, or -1."""
+    window = int(at_s / count.window_s)
+    if window != count.window:
+        count.number_before = count.number if window == count.window + 1 else 0
+        count.number = 0
+        count.window = window
+    count.number += last_window != window
+    return window
+
+
+def num_others(count: NodeCount) -> int:
+    """The nodes beside the one that was counted last."""
+    return max(count.number, count.number_before, 1) - 1
 
 
 def contention_of(

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers import contention
-from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, RecentJobs
+from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
 
@@ -28,6 +28,8 @@ class _Node:
     """The part of all offered work that is its own, or came before `counted_at_s`."""
     jobs: RecentJobs
     others_load: float = 0.0
+    window: int = -1
+    """That of its last heartbeat."""
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
@@ -43,6 +45,7 @@ class Downstream:
         """Expected seconds of all work so far."""
         self.jobs = RecentJobs(MEMORY_PERIODS * period_s)
         """Those of all nodes."""
+        self._count = NodeCount(WINDOW_PERIODS * period_s)
 
     def is_node(self, peer: bytes, at_s: float, beside: bool = False) -> None:
         """Register a peer that sent a ping as a node. `beside`: a neighbour of the same tier."""
@@ -68,6 +71,13 @@ class Downstream:
     def others_share(self, peer: bytes, at_s: float) -> float:
         """The value for the Pong to a registered node."""
         return contention.others_share(self.jobs, self._nodes[peer].jobs, at_s)
+
+    def num_others(self, peer: bytes, at_s: float) -> int:
+        """Count a registered node that has sent a heartbeat, and return the value for its Pong. Neighbours do not count."""
+        node = self._nodes[peer]
+        if not node.beside:
+            node.window = contention.count_node(self._count, node.window, at_s)
+        return contention.num_others(self._count)
 
     def forget_jobs(self) -> None:
         """Earlier jobs count no more."""

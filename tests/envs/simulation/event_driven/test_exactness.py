@@ -182,7 +182,7 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
         for actions in random_actions(len(decisions), sim.num_requests):
             observed[-1].append(raw.matrix.T)
             time_factors[simulator].append(np.ones((2, NUM_ENVS)) if raw.machines is None else raw.machines[:2])
-            contention[simulator].append(np.zeros((3, NUM_ENVS)) if raw.contention is None else raw.contention)
+            contention[simulator].append(np.zeros((4, NUM_ENVS)) if raw.contention is None else raw.contention)
             step = sim.step(actions)
             raw = step.raw
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
