@@ -1,6 +1,7 @@
 """Benchmark of rules and learned policies for many devices that share servers.  SIMULATED.
 
     python -m benchmarks.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4] [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
+    python -m benchmarks.fleets congested --table FILE MODEL        the same with a measured table, which has no codecs
     python -m benchmarks.fleets --routings          compare the rules that choose a route, each with the generalist
 
 There is a row for each combination.  In a fleet, the other devices take the place of the scenario's background load.  With --traces,
@@ -10,6 +11,7 @@ which have lines with the direction `up`, rules are tuned and policies are train
 from __future__ import annotations
 
 import argparse
+import copy
 import itertools
 import tempfile
 import time
@@ -20,15 +22,16 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.generalist import Generalist
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.make import resolve
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import FleetFactors, Scenario
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import difference
@@ -44,6 +47,15 @@ from drlctl.runtime.transport.link_rates import TraceRate
 
 UNEQUAL = {"rack": EdgeGroup(cores=2), "desktop": EdgeGroup(), "box": EdgeGroup(time_factor=2.0), "board": EdgeGroup(time_factor=5.0)}
 """Together they can do 3.7 times as much as the usual edge."""
+
+
+class IgnoresOthers(QueuePrice):
+    """The queue price of a device that believes itself alone."""
+
+    def values(self, raw: RawState) -> FloatArray:
+        alone = copy.copy(raw)
+        alone.contention = None
+        return super().values(alone)
 
 
 def fleet(base: Scenario, num_devices: int, num_edges: int, load: float) -> Scenario:
@@ -70,7 +82,7 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> di
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
         "greedy": [Greedy(model)],
-        "no contention": [QueuePrice(replace(untuned(model), fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)))],
+        "no contention": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "generalist": [Generalist(model)],
     }
     if num_trainings:
