@@ -8,16 +8,24 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from stable_baselines3.common.logger import Logger
 
+from drlctl.agents.heuristics.tau_rules import ThresholdTau
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.training.algorithms import make_ppo
+from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
-from drlctl.agents.training.tau_ppo import group_advantages, last_of_rounds
+from drlctl.agents.training.tau_ppo import TauPPO, group_advantages, last_of_rounds
 from drlctl.agents.training.train import TrainResult, train
+from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
+from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.features.encoder import PRIOR_INDEX
+from drlctl.envs.features.job import TAU_PRIOR_INDEX
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Profile
 from tests.agents.bundles import cost_models
@@ -129,6 +137,26 @@ def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     bundle = run(tmp_path, "dqn", timesteps=256).bundle
     assert bundle.manifest.algorithm == "dqn"
     assert bundle.tau_network() is not None
+
+
+@pytest.mark.slow
+def test_the_first_update_imitates_the_rule() -> None:
+    """The rule wants the least tau in quiet times and the greatest in busy ones.  The job begins with neither."""
+    inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, expected_error=True)
+    rule = ThresholdTau((1, 1, 20, 20), slow_bytes_per_s=0.0, busy_per_s=6.0)
+    env = TauEnv(inner, lambda features: features.candidates[:, :, PRIOR_INDEX].argmin(axis=1), rule)
+    agent = make_ppo(SB3VecEnv(env), TAU_CONFIG, TAU_PRIOR_INDEX, 1, TauPPO)
+    agent.set_logger(Logger(None, []))
+    agent.learn(1)
+    features, _ = env.reset(seed=2)
+    pairs = []
+    for _ in range(inner.sim.num_requests):
+        actions, _ = agent.predict(features, deterministic=True)
+        pairs.append(np.array([np.array(env.taus)[actions], env.advised_taus()])[:, env.job_row("tau_due") > 0])
+        features = env.step(actions)[0]
+    chosen, advised = np.hstack(pairs)
+    assert 0.2 < np.mean(advised == 1) < 0.8
+    assert np.mean(chosen == advised) > 0.9
 
 
 def test_advantages_are_relative_to_the_group() -> None:
