@@ -94,7 +94,7 @@ class RawState:
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
-    `contention` is float64 [4, N]: `Observation.contention`, then `num_other_devices`; or None if all are 0.
+    `contention` is float64 [5, N]: `Observation.contention`, `num_other_devices` and `trends.num_requests`; None if the device is alone.
     """
 
     __slots__ = ("contention", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
@@ -169,7 +169,7 @@ class RawState:
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
         tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
         others = _contention(observation)
-        contention = np.array(others).reshape(-1, 1) if any(others) else None
+        contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         own = _machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         return cls(matrix, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
@@ -197,7 +197,7 @@ class RawState:
             file_bytes=file_bytes,
             max_similarity=limits if (limits < 1).any() else None,
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
-            contention=contention if contention.any() else None,
+            contention=contention if contention[:-1].any() else None,
             machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
         )
 
@@ -270,7 +270,7 @@ def trend_rows(trends: Trends) -> tuple[float, ...]:
 
 
 def _contention(observation: Observation) -> tuple[float, ...]:
-    return *observation.contention, float(observation.num_other_devices)
+    return *observation.contention, float(observation.num_other_devices), float(observation.trends.num_requests)
 
 
 def _machines(observation: Observation) -> tuple[float, float, float, float]:

@@ -55,7 +55,7 @@ class _Effort(msgspec.Struct, frozen=True):
 _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 """For the compiled and the event-driven simulator."""
 _FLEET_ROUNDS = 5
-"""A fleet has seven factors in place of three."""
+"""A fleet has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
 
 
@@ -95,7 +95,7 @@ def tuned_fleet_factors(
     decisions = decisions or catalogued(scenario, profile).decisions
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = _search(scenario, profile, decisions, usual, _FLEET_SPREAD, effort)
-    rivals = np.array([usual, centre, (*centre[:-1], 0.0)])
+    rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
     device, uplink, edge, *of_fleet = _rounded(rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)
 

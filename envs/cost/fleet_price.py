@@ -8,7 +8,7 @@ because those jobs, and the ones that follow them, wait that much longer.  Serve
 So a price rises until enough devices go elsewhere.
 
 Until the next report, the others add work that no device knows of.  So in a crowd, a decision also pays for the risk of a miss, and
-more for its own queues.
+more for its own queues.  That risk is highest when all devices start at once, so each begins carefully, as TCP does.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """
@@ -29,6 +29,8 @@ HALF_CROWD = 20.0
 CROWD_QUEUE_FACTORS = (0.3, 0.0, 4.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves.
 They, HALF_CROWD and the usual FleetFactors cost least on average in eight simulated fleets (docs/concepts/fleets.md)."""
+FIRST_REQUESTS = 10.0
+"""The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9
 
 
@@ -38,8 +40,14 @@ def crowd_of(contention: FloatArray) -> FloatArray:
     return crowd
 
 
+def margin_of(contention: FloatArray, factors: FloatArray) -> FloatArray:
+    """[N] the margin as a share of the deadline.  `factors` as in FleetPrice."""
+    margin: FloatArray = crowd_of(contention) * (factors[3] + factors[4] * np.exp((1 - contention[4]) / FIRST_REQUESTS))
+    return margin
+
+
 class FleetPrice:
-    """Prices of a cost model's D decisions.  `factors` [4, N] or [4, 1] are the fields of FleetFactors."""
+    """Prices of a cost model's D decisions.  `factors` [5, N] or [5, 1] are the fields of FleetFactors."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         self._cost_model = cost_model

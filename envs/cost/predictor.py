@@ -41,7 +41,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
-from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, crowd_of
+from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, crowd_of, margin_of
 from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, machine_factors, tensor_terms, time_factor, uses_of
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
@@ -248,7 +248,7 @@ class Predictor:
     def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
-        `factors` [3, N] or [7, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
+        `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
         """
         raw = timeline.contended
         prices = self._queue_prices if factors is None else self.cost_model.objective.latency_per_s * factors[:3]
@@ -258,7 +258,8 @@ class Predictor:
         crowd = crowd_of(raw.contention).astype(self._dtype)
         cost = _with_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))
         cost += self._fleet.of_others(raw, of_fleet)
-        cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], of_fleet[3] * crowd)
+        margin = margin_of(raw.contention, of_fleet).astype(self._dtype)
+        cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
         return cost
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:

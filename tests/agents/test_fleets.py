@@ -35,21 +35,21 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
     predictor = Predictor(model)
     alone = predictor.cost_with_queues(predictor.run(raw))
-    raw.contention = np.array([[7.0], [11.0], [13.0], [0.0]])
+    raw.contention = np.array([[7.0], [11.0], [13.0], [0.0], [1.0]])
     lost_s = 2 * 7 * model.mean("edge_s") + 3 * 11 * model.mean("wan_bytes") / 1e6 + 5 * 13 * model.mean("cloud_s")
     np.testing.assert_allclose((predictor.cost_with_queues(predictor.run(raw)) - alone)[:, 0], model.objective.latency_per_s * lost_s)
 
 
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
-    """With 20 other devices, the margin is half of 0.4 deadlines, and the queues of device and edge cost 15 and 200 % more."""
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.4))
+    """At the 11th request among 20 others, the margin is half of 0.4 deadlines.  The queues of device and edge cost 15 and 200 % more."""
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=0.3 * np.e))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
     predictor = Predictor(model)
     alone = predictor.cost_with_queues(predictor.run(raw))
-    raw.contention = np.array([[0.0], [0.0], [0.0], [20.0]])
+    raw.contention = np.array([[0.0], [0.0], [0.0], [20.0], [11.0]])
     timeline = predictor.run(raw)
     device, _, edge = model.queue_factors
     queues = model.objective.latency_per_s * (0.15 * device * timeline["device_imposed"] + 2 * edge * timeline["edge_imposed"])
@@ -61,7 +61,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
 @pytest.mark.slow
 def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
     held_out = HeldOut(*fleet("grocery", 64, 40), None, num_episodes=3)
-    without = replace(held_out.cost_model, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0, margin=0.0))
+    without = replace(held_out.cost_model, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0, margin=0.0, first_margin=0.0))
     assert held_out.costs_of(QueuePrice(held_out.cost_model)).mean() < 0.8 * held_out.costs_of(QueuePrice(without)).mean()
 
 

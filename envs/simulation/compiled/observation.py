@@ -31,7 +31,7 @@ from drlctl.runtime.protocol.reports.trends import next_averages
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """The rows, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 4, 8, 10))
+CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 11))
 """The first rows of `RawState.contention` and `RawState.machines`, and of the job's steps and bytes that are left; the number of rows."""
 
 
@@ -52,19 +52,20 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     reaches_edge = routing.is_usable(world, hop, request)
     _observe_servers(world, hop, reaches_edge, raw)
     _observe_trends(state.trends, gap_s, raw)
-    _observe_contention(world.hops[hop], raw)
+    _observe_contention(world.hops[hop], state.trends, raw)
     _observe_machines(world, request, reaches_edge, raw)
     raw[OF_JOB] = workers.steps_left_s(env)
     raw[OF_JOB + 1] = _update_bytes(world)
 
 
-def _observe_contention(uplink: Hop, raw: MutableSequence[float]) -> None:
+def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[float]) -> None:
     report = uplink.above
     waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
     jobs = contention_of(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
     for row in range(len(jobs)):
         raw[CONTENTION + row] = jobs[row]
     raw[CONTENTION + len(jobs)] = report.num_others
+    raw[CONTENTION + len(jobs) + 1] = trends.num_requests
 
 
 def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:

@@ -457,7 +457,7 @@ def test_other_machines_are_predicted_like_a_cost_model_of_theirs(files: bool) -
     model = build_cost_model(with_files(make_rich_profile()) if files else make_profile(), make_fixed_scenario())
     theirs = msgspec.structs.replace(model.slowed({"device": 1.7, "edge": 0.4, "cloud": 1.0}), tier_cores=(Cores(2), Cores(3), Cores()))
     raw = sample_states(model, 40, np.random.default_rng(1))
-    raw.contention = np.full((4, 40), 0.7)
+    raw.contention = np.full((5, 40), 0.7)
     predictor = Predictor(model)
     usual = predictor.cost_with_queues(predictor.run(raw))
     expected = Predictor(theirs).cost_with_queues(Predictor(theirs).run(raw))

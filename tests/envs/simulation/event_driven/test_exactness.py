@@ -17,7 +17,7 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import cost
 from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
-from drlctl.envs.scenario import Scenario, Techniques
+from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
@@ -182,7 +182,7 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
         for actions in random_actions(len(decisions), sim.num_requests):
             observed[-1].append(raw.matrix.T)
             time_factors[simulator].append(np.ones((2, NUM_ENVS)) if raw.machines is None else raw.machines[:2])
-            contention[simulator].append(np.zeros((4, NUM_ENVS)) if raw.contention is None else raw.contention)
+            contention[simulator].append(np.zeros((4, NUM_ENVS)) if raw.contention is None else raw.contention[:4])
             step = sim.step(actions)
             raw = step.raw
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
@@ -231,6 +231,21 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
     check(patient, profile, valid_decisions(profile), unlike=FUTURE)
     compiled, by_nodes = mean_costs(scenario, profile, 16)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
+
+
+def test_both_agree_on_the_prices_of_a_crowd() -> None:
+    scenario = load_scenario("congested", settings=["topology.num_devices=12", "workload.num_requests=30"])
+    costs = []
+    for simulator in (VectorSim, EventSim):
+        sim = simulator(*resolve(scenario, None), 4, expected_error=True, pool_size=1)
+        rule, raw, total = QueuePrice(sim.cost_model), sim.reset(range(4)), 0.0
+        assert raw.contention is not None
+        assert raw.contention[3:].tolist() == [[11] * 4, [1] * 4]
+        for _ in range(sim.num_requests):
+            step = sim.step(rule.choose(raw))
+            raw, total = step.raw, total - step.reward.mean()
+        costs.append(total)
+    assert costs[0] == pytest.approx(costs[1], rel=0.03)
 
 
 def test_both_agree_on_varied_episodes() -> None:
