@@ -74,9 +74,10 @@ _UPGRADE = re.compile(rb"\r\nupgrade:[^\r]*", re.IGNORECASE)
 
 
 class _BoundedProtocol(HttpToolsProtocol):
-    """uvicorn's fast parser of HTTP, with two faults mended.
+    """uvicorn's fast parser of HTTP, with three faults mended.
 
     It would keep headers of any length.  And it would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
+    When it stops, it would wait for the endless stream of a live page, and then log a traceback.
     """
 
     _num_other_bytes = 0
@@ -101,6 +102,11 @@ class _BoundedProtocol(HttpToolsProtocol):
         self._is_between_requests = True
         self._num_other_bytes = 0
         super().on_message_complete()
+
+    def shutdown(self) -> None:
+        if self.cycle is not None and self.cycle.chunked_encoding:
+            self.transport.close()
+        super().shutdown()
 
 
 class _Listener(socket.socket):

@@ -78,7 +78,7 @@ def _edge_grid(routes: RouteMap) -> Grid:
         )
         for edge in routes.edges
     ]
-    return Grid(header=("edge", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
+    return Grid(header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
 
 
 def _route_lines(routes: RouteMap) -> list[str]:

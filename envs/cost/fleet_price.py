@@ -28,7 +28,7 @@ HALF_CROWD = 20.0
 """With so many other devices, the prices of a crowd count half."""
 CROWD_QUEUE_FACTORS = (0.3, 0.0, 4.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves.
-They, HALF_CROWD and the usual FleetFactors cost least on average in eight simulated fleets (docs/concepts/fleets.md)."""
+They, HALF_CROWD and the usual FleetFactors did best on average in a dozen simulated fleets (docs/concepts/fleets.md)."""
 FIRST_REQUESTS = 10.0
 """The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9

@@ -140,7 +140,7 @@ function edgeBox({ name, state, cores, backlogS, bytesPerS, numSent, speed, num_
   const isLost = state === "does not answer";
   const facts = [speed && `speed ${percent(speed)}`, cores && `${cores} core${cores > 1 ? "s" : ""}, backlog ${time(backlogS)}`,
     bytesPerS && `uplink ${rate(bytesPerS)}`, num_devices && `${num_devices} device${num_devices > 1 ? "s" : ""}`];
-  return html("div", `box ${isLost ? "bad" : ""}`, html("b", "", name), total && percent(numSent / total),
+  return html("div", `box ${isLost ? "bad" : ""}`, html("b", "", name === "cloud" ? "direct link" : name), total && percent(numSent / total),
     state !== "in use" && html("span", "pill", isLost ? "lost" : state), small(present(facts).join(" · ")), meter(numSent / (total || 1)));
 }
 
