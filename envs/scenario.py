@@ -97,10 +97,10 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The same for the link from the edge to the cloud."""
     cloud: NotNegative = 10.0
     """The same for the cloud."""
-    margin: NotNegative = 0.2
-    """Among very many devices, an offloaded request pays for the risk of a miss if it is expected to end within about this share of its
-    deadline. Among 20 the share is half as large. 0: never."""
-    first_margin: NotNegative = 2.0
+    margin: NotNegative = 0.0
+    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline.
+    A busy crowd adds to this margin and to the next."""
+    first_margin: NotNegative = 0.0
     """A further margin for about the first ten requests of a device. If all devices start together, no price has risen yet."""
 
     def __post_init__(self) -> None:

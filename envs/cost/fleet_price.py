@@ -19,30 +19,34 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
+from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, Inputs, machine_factors
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
 
-HALF_CROWD = 20.0
-"""With so many other devices, the prices of a crowd count half."""
+HALF_CROWD = 300.0
+"""The prices of a crowd count half if the other devices have so many requests within one deadline."""
 CROWD_QUEUE_FACTORS = (0.3, 0.0, 4.0)
-"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves.
-They, HALF_CROWD and the usual FleetFactors did best on average in a dozen simulated fleets (docs/concepts/fleets.md)."""
+"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
+CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.2, 4.0
+"""The margins of FleetFactors are then higher by these.  All these constants did best on average in a dozen simulated fleets."""
 FIRST_REQUESTS = 10.0
 """The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9
 
 
-def crowd_of(contention: FloatArray) -> FloatArray:
-    """[N] from `RawState.contention`: 0 for a device that is alone, and nearly 1 among hundreds."""
-    crowd: FloatArray = contention[3] / (contention[3] + HALF_CROWD)
+def crowd_of(contention: FloatArray, inputs: Inputs, deadline_s: float) -> FloatArray:
+    """[N] from 0 for a device that is alone to 1 for an endless crowd.  It assumes that the others have as many requests as this one."""
+    own_per_s = np.maximum(inputs["arrival_rate_per_s"], 1 / inputs["recent_gap_s"])
+    squared = (np.minimum(contention[3], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD) ** 2
+    crowd: FloatArray = (squared / (1 + squared)).astype(own_per_s.dtype)
     return crowd
 
 
-def margin_of(contention: FloatArray, factors: FloatArray) -> FloatArray:
+def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the margin as a share of the deadline.  `factors` as in FleetPrice."""
-    margin: FloatArray = crowd_of(contention) * (factors[3] + factors[4] * np.exp((1 - contention[4]) / FIRST_REQUESTS))
+    first = (factors[4] + CROWD_FIRST_MARGIN * crowd) * np.exp((1 - contention[4]) / FIRST_REQUESTS)
+    margin: FloatArray = (factors[3] + CROWD_MARGIN * crowd + first).astype(crowd.dtype)
     return margin
 
 

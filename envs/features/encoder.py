@@ -303,7 +303,7 @@ class Encoder:
         with_queues = self._predictor.cost_with_queues(timeline)
         np.subtract(with_queues, np.minimum.reduce(with_queues, axis=0), out=prior_cost)
         if timeline.contended is not None and timeline.contended.contention is not None and self.cost_model.fleet_factors is None:
-            prior_cost *= 1 + TRUST_IN_CROWDS * crowd_of(timeline.contended.contention)
+            prior_cost *= 1 + TRUST_IN_CROWDS * crowd_of(timeline.contended.contention, timeline.inputs, self.cost_model.deadline_s)
         np.subtract(timeline.deadlines.refresh(), timeline.latency_s, out=slack)
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
         np.maximum(slack, limits.least_slack, out=slack)

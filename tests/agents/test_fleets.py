@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.fleets import IgnoresOthers
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.configs import Algorithm
 from drlctl.agents.training.fleet import advantages_of
@@ -41,19 +42,23 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
 
 
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
-    """At the 11th request among 20 others, the margin is half of 0.4 deadlines.  The queues of device and edge cost 15 and 200 % more."""
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=0.3 * np.e))
+    """100 others have 300 requests in a deadline, so the crowd counts half.
+
+    At the 11th request the margin is 0.1 + 0.1 + (e - 2 + 2) / e deadlines.  The queues of device and edge cost 15 and 200 % more.
+    """
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=np.e - 2))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
+    raw.recent_gap_s = 0.25
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
     predictor = Predictor(model)
     alone = predictor.cost_with_queues(predictor.run(raw))
-    raw.contention = np.array([[0.0], [0.0], [0.0], [20.0], [11.0]])
+    raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
     device, _, edge = model.queue_factors
     queues = model.objective.latency_per_s * (0.15 * device * timeline["device_imposed"] + 2 * edge * timeline["edge_imposed"])
-    chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / 0.15) / 2
+    chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
     np.testing.assert_allclose(predictor.cost_with_queues(timeline) - alone, queues + risk, atol=1e-8)
 
@@ -61,8 +66,8 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
 @pytest.mark.slow
 def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
     held_out = HeldOut(*fleet("grocery", 64, 40), None, num_episodes=3)
-    without = replace(held_out.cost_model, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0, margin=0.0, first_margin=0.0))
-    assert held_out.costs_of(QueuePrice(held_out.cost_model)).mean() < 0.8 * held_out.costs_of(QueuePrice(without)).mean()
+    usual, alone = (held_out.costs_of(rule(held_out.cost_model)).mean() for rule in (QueuePrice, IgnoresOthers))
+    assert usual < 0.8 * alone
 
 
 @pytest.mark.slow

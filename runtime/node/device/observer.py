@@ -84,7 +84,7 @@ class Observer:
             contention=route.contention,
             route=route.name,
             routes=routes,
-            num_other_devices=route.num_other_devices if job is None else 0,  # a job's other clients may have no requests
+            num_other_devices=route.num_other_devices,
         )
 
     # ------------------------------------------------------------ after the decision
