@@ -82,7 +82,7 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> di
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
         "greedy": [Greedy(model)],
-        "no contention": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
+        "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "generalist": [Generalist(model)],
     }
     if num_trainings:
