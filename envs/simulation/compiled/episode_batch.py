@@ -135,7 +135,7 @@ class EpisodeBatch:
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
         exit_paths = setup.answers.exit_paths(actions, self._examples[self.index])
         self.index += 1
-        return self._advance(exit_paths)
+        return self._priced(self._advance(exit_paths))
 
     def pending_cost(self) -> np.ndarray:
         """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
@@ -145,7 +145,7 @@ class EpisodeBatch:
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
         compiled_loop().fork_all(worlds, forks)
-        _, ended = self._run(forks, self._turn(self.num_requests, self._nobody))
+        ended = self._priced(self._run(forks, self._turn(self.num_requests, self._nobody))[1])
         return np.bincount(ended.env, ended.cost, self.num_envs)
 
     def copy(self) -> EpisodeBatch:
@@ -155,7 +155,7 @@ class EpisodeBatch:
         other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in STATE})
         return other
 
-    def _advance(self, exit_paths: np.ndarray) -> EndedBatch:
+    def _advance(self, exit_paths: np.ndarray) -> np.ndarray:
         turn = self._turn(self.index, exit_paths)
         self._observed = turn.observed
         self.worlds, ended = self._run(self.worlds, turn)
@@ -168,15 +168,15 @@ class EpisodeBatch:
             arriving = self._arrival_s[index], self._order[index], self._examples[index]
         return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, np.zeros((self.num_envs, SIZE)))
 
-    def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, EndedBatch]:
-        """The resulting worlds have longer lists if that was needed."""
+    def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
+        """The worlds, with longer lists if that was needed, and the records of the requests that have ended."""
         num_ended = 0
         while True:
             if len(self._ended) < worlds.requests.size:
                 self._ended = np.resize(self._ended.view(np.uint8), worlds.requests.size * self._ended.itemsize).view(self._ended.dtype)
             reasons, num_ended = compiled_loop().advance_all(worlds, turn, self._ended, num_ended)
             if not reasons:
-                return worlds, self._priced(_copied(self._ended[:num_ended]))
+                return worlds, _copied(self._ended[:num_ended])
             # a ring keeps all its entries in place if it is repeated
             names = [name for reason, name in _GROWN.items() if reasons & reason]
             worlds = worlds._replace(**{name: _doubled(getattr(worlds, name)) for name in names})
