@@ -51,7 +51,7 @@ class Route:
 
     edge: Leg = field(default_factory=Leg)
     cloud: Leg = field(default_factory=Leg)
-    """Without a backlog. All routes have the same cloud, so a rule would only choose the most flattering report of it."""
+    """Without a backlog. All routes have the same cloud, so a rule would only pick the lowest of several old reports."""
     reaches_cloud: bool = False
     is_direct: bool = False
     """Whether the server of `edge` is the cloud."""

@@ -7,8 +7,9 @@ For the edge, the wan and the cloud, a decision pays
 because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/peers/contention.py).
 So a price rises until enough devices go elsewhere.
 
-Until the next report, the others add work that no device knows of.  So in a crowd, a decision also pays for the risk of a miss, and
-more for its own queues.  That risk is highest when all devices start at once, so each begins carefully, as TCP does.
+Between two reports, other devices add work that this one does not know of.  So with a crowd, which is many requests of other devices, a
+decision also pays for the risk of a miss, and more for its own queues.  The risk is highest when all devices start at once, so a
+device's first requests pay most for it.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """

@@ -226,4 +226,4 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
-    """Those that use the edge too, and are not idle."""
+    """Number of other devices that use the edge, and are not idle."""

@@ -54,7 +54,7 @@ class Constants:
     first_direct: int
     """Add this to an exit path to get the same on the direct route."""
     cloud_time_factor: float
-    """That which a device sees on the direct route."""
+    """The time of a computation in the cloud, over that on the usual edge."""
     decode_s: float
     """On the device, for a picture file of mean size."""
     decode_s_per_byte: float
@@ -123,7 +123,7 @@ class SimulatedRequest:
 
 @dataclass(slots=True)
 class EndedRequest:
-    """What the caller gets of a request."""
+    """The outcome of a request, from which quantities.py computes its cost."""
 
     env: int
     id: int
@@ -143,7 +143,7 @@ class EndedRequest:
     is_decided: bool
     was_sent: bool
     has_computed: bool
-    """Whether the device has."""
+    """Whether the device has computed any of it."""
     is_late_cascade: bool
 
 
@@ -292,7 +292,7 @@ class Hop:
     counted_at_s: float = -math.inf
     others_load: float = 0.0
     window: int = -1
-    """In which the upper node has last counted the lower."""
+    """The window of the upper node's NodeCount in which the last heartbeat came."""
 
 
 @dataclass(slots=True)
