@@ -115,6 +115,8 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     for label, arm in others:
         found = difference(arm, reference)
         cells[label] = f"{found.text} ({found.interval})" if found is not None else ""
+        if arm.num_trainings > 1:
+            cells["its dearest training"] = f"{arm.by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
     return cells | extra
 
 

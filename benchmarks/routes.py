@@ -1,6 +1,6 @@
 """Live benchmark of the rules that choose a route, while one edge is killed and another joins.  Machines and links are EMULATED.
 
-    python -m benchmarks.routes examples/warehouse.toml [--kill desktop] [--profile FILE] [--set KEY=VALUE ...]
+    python -m benchmarks.routes examples/warehouse.toml --model products [--kill desktop] [--set KEY=VALUE ...]
 
 The edge is killed after a third of each episode.  After half, an equal one starts, whose address the devices have from the beginning.
 The simulator runs the same episodes without a failure.  The generalist decides everything but the route.
@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.generalist import Generalist
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.live.system import LiveSystem
-from drlctl.envs.make import resolve
 from drlctl.envs.objective import cost
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -35,6 +34,7 @@ from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.routes import ROUTINGS
+from drlctl.workflows.profiles.profiling import ensure_pair
 
 SPARE = "spare"
 
@@ -70,13 +70,14 @@ def figures(scenario: Scenario, outcomes: Sequence[Outcome]) -> tuple[float, flo
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenario", help="one that names its edges")
-    parser.add_argument("--profile", type=Path)
+    parser.add_argument("--model", default="", help="such as the task of benchmarks/two_models.py; by default the scenario's")
+    parser.add_argument("--profile", type=Path, help="by default the saved one, or a new measurement")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--kill", help="the edge to kill; by default the first")
     parser.add_argument("--routing", action="append", choices=ROUTINGS, help="by default price, round-robin and least-outstanding")
     parser.add_argument("--seeds", type=int, default=1, help="number of episodes")
     given = parser.parse_args()
-    base, profile = resolve(load_scenario(given.scenario, settings=given.set), given.profile)
+    base, profile = ensure_pair(load_scenario(given.scenario, settings=given.set), given.model, given.profile)
     seeds = range(1001, 1001 + given.seeds)
     print(
         "| rule | requests | in time | live cost | simulated cost | requests by route | answers by variant and exit |\n" + "|---" * 7 + "|"

@@ -54,7 +54,8 @@ class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
-    """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, or 200,000 in the slower event-driven simulator."""
+    """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, down to 250,000 for 16 devices or more.
+    In the slower event-driven simulator, 200,000."""
     num_envs: AtLeastOne | None = None
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 500,000 decisions."""
     varied_share: Fraction = 0.5

@@ -72,6 +72,7 @@ class ScoringNetwork:
         self._greed = np.float32(float(arrays["kappa"]))
         self._activate: np.ufunc | None = np.tanh if shape.activation == "tanh" else None
         self._work = self._allocate(1)
+        self._zeros = np.zeros_like(self._work[0])
 
     def logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K]."""
@@ -91,13 +92,15 @@ class ScoringNetwork:
 
     def logits_batch(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """Many observations: state [N, S], candidates [N, K, F], mask [N, K] -> logits [N, K]."""
-        candidates = _root(candidates)
-        shared = state @ self._state_weight + self._state_bias
-        first = candidates @ self._candidate_weight + shared[:, None, :]
+        rows = _root(candidates).reshape(mask.size, -1)  # one large product is faster than N small ones
+        first = rows @ self._candidate_weight
+        by_state = first.reshape(*mask.shape, -1)
+        by_state += (state @ self._state_weight + self._state_bias)[:, None, :]
         self._activation(first)
-        second = first @ self._hidden_weight + self._hidden_bias
+        second = first @ self._hidden_weight
+        second += self._hidden_bias
         self._activation(second)
-        scores = second @ self._output_weight - self._greed * candidates[:, :, self.shape.prior_index]
+        scores = (second @ self._output_weight - self._greed * rows[:, self.shape.prior_index]).reshape(mask.shape)
         scores[mask == 0] = MASKED_LOGIT
         return scores
 
@@ -105,7 +108,9 @@ class ScoringNetwork:
         if self._activate is not None:
             self._activate(values, out=values)
         else:
-            np.maximum(values, 0.0, out=values)
+            if self._zeros.shape != values.shape:  # the maximum of two arrays is three times as fast as that with a number
+                self._zeros = np.zeros_like(values)
+            np.maximum(values, self._zeros, out=values)
 
     def _allocate(self, num_candidates: int) -> tuple[Float32, Float32]:
         shape = (num_candidates, self.shape.hidden_size)

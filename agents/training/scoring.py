@@ -11,6 +11,7 @@ The values of a training job's tau (local steps per round) are scored in the sam
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -34,6 +35,8 @@ OUTPUT_GAIN = 0.3
 """Factor on the last layer.  It sets how fast the corrections grow beside the prior."""
 LEAST_DEVIATION = 0.05
 """Added to a feature's standard deviation, so that noise in a nearly constant one stays small."""
+BLOCK = 3072
+"""Number of candidates that the scorer computes at once, to stay in the processor's cache."""
 
 
 class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +108,7 @@ class CandidateScorer(nn.Module):
         self.from_candidate = nn.Linear(shape.candidate_size, shape.hidden_size, bias=False)
         self.hidden = nn.Linear(shape.hidden_size, shape.hidden_size)
         self.output = nn.Linear(shape.hidden_size, 1, bias=False)
-        self.activation = nn.Tanh() if shape.activation == "tanh" else nn.ReLU()
+        self._activate = torch.tanh_ if shape.activation == "tanh" else torch.relu_
         self.log_kappa = nn.Parameter(torch.tensor(float(np.log(kappa))))
         self._initialise()
 
@@ -124,12 +127,19 @@ class CandidateScorer(nn.Module):
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K]."""
         candidates = root(obs["candidates"])
-        (state_weight, candidate_weight, bias) = self._first_layer()
-        first = self.activation(candidates @ candidate_weight.T + (obs["state"] @ state_weight.T + bias).unsqueeze(1))
-        learned = OUTPUT_GAIN * self.output(self.activation(self.hidden(first))).squeeze(-1)
+        state_weight, candidate_weight, bias = self._first_layer()
+        of_states = (obs["state"] @ state_weight.T + bias).unsqueeze(1)
+        size = math.ceil(BLOCK / candidates.shape[1])
+        blocks = zip(candidates.split(size), of_states.split(size), strict=True)
+        learned = torch.cat([self._later_layers((block @ candidate_weight.T).add_(of_state)) for block, of_state in blocks])
         prior = candidates[:, :, self.shape.prior_index]
-        scores: Tensor = self.log_kappa.exp() * (learned - prior)
+        scores: Tensor = self.log_kappa.exp() * (OUTPUT_GAIN * learned - prior)
         return scores.masked_fill(obs["mask"] == 0, MASKED_LOGIT)
+
+    def _later_layers(self, first: Tensor) -> Tensor:
+        """The first layer's sums [n, K, hidden], which it overwrites -> outputs [n, K]."""
+        second = self._activate(self.hidden(self._activate(first).flatten(0, 1)))
+        return (second @ self.output.weight[0]).view(first.shape[:2])
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Take over weights with the names of `arrays()`.  Kappa stays: the scorer ranks as they do, and explores as much as before."""

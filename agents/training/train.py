@@ -49,6 +49,8 @@ __all__ = ["CurvePoint", "TrainResult", "train"]
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
+NUM_EVALUATIONS = 10
+"""For one device.  A fleet has fewer, because each takes longer."""
 TAU_STEPS_FACTOR = 4
 """Simulated requests for learning tau, for each of the policy for requests: a round has many requests.  1 in the event-driven simulator."""
 NUM_TAU_GROUPS = 16
@@ -86,7 +88,7 @@ def train(
     progress: Progress = silent,
     config: PPOConfig | DQNConfig | None = None,
     decisions: tuple[Decision, ...] | None = None,
-    num_evaluations: int = 10,
+    num_evaluations: int | None = None,
     num_held_out: int | None = None,
     resume: bool = False,
     tensorboard: bool = False,
@@ -119,6 +121,7 @@ def train(
     chosen = decisions or catalogued(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
     num_held_out = num_held_out or scenario.episodes_like(NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
+    num_evaluations = num_evaluations or scenario.episodes_like(NUM_EVALUATIONS)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
     held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
     scenario = held_out.scenario

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import OutcomeQuantities, price
@@ -40,10 +42,24 @@ class RequestComparer:
         share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
         On a tier with several cores, any time between that with all threads and that with one is as expected.
         """
+        seen = self._seen_on_direct_route(observation, ended.decision)
+        if seen is None:
+            return self._times(observation, ended)
+        device_s, _, cloud_s = ended.busy_s
+        times = self._times(observation, replace(ended, decision=seen, busy_s=(device_s, cloud_s, 0.0)))
+        return {"cloud" if part == "edge" else part: each for part, each in times.items()}
+
+    def _seen_on_direct_route(self, observation: Observation, decision: Decision | None) -> Decision | None:
+        """The decision as the policy has seen it, with the cloud as its edge; None if the request took another route."""
+        ends = self.cost_model.exit_ends
+        if decision is None or observation.nodes[2].reachable or not 0 <= decision.exit < len(ends):
+            return None
+        p, q = decision.cuts
+        return replace(decision, cuts=(p, ends[decision.exit])) if p == q < ends[decision.exit] else None
+
+    def _times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
         predictor = self._predictor(ended.decision)
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
-            return {}
-        if ended.busy_s[2] and not observation.nodes[2].reachable:  # on the direct route, the policy has seen the cloud as an edge
             return {}
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)

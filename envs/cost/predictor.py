@@ -347,7 +347,7 @@ class _FileEffects:
     def more_bytes(self, raw: RawState) -> FloatArray | None:
         """[N]; None if the states have no sizes of pictures."""
         input_bytes = raw.input_bytes
-        return None if input_bytes is None else input_bytes - self._mean_bytes
+        return None if input_bytes is None else np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
 def _with_later(timeline: Timeline, prices: FloatArray) -> FloatArray:

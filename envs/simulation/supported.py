@@ -46,7 +46,8 @@ def is_compiled(scenario: Scenario) -> bool:
 
 def training_steps(scenario: Scenario) -> int:
     """Number of decisions to learn from: the scenario's own, or as many as its simulator takes a minute or two for."""
-    return scenario.training.timesteps or (200_000 if event_driven_features(scenario) else 1_000_000)
+    usual = 200_000 if event_driven_features(scenario) else max(250_000, scenario.episodes_like(1_000_000))
+    return scenario.training.timesteps or usual
 
 
 def not_modelled(scenario: Scenario) -> tuple[str, ...]:

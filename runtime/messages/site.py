@@ -52,7 +52,7 @@ class MembershipQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """A server of the tier above."""
+    """A server of a tier above."""
 
     key: PublicKey
     place: Place

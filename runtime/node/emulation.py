@@ -61,7 +61,8 @@ class EmulatedLinks:
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
-        for kind in {"edge": ("uplink", "neighbour"), "cloud": ("wan", "uplink")}.get(config.tier, ()):
+        of_cloud = ("wan", "uplink") if topology.has_direct_route else ("wan",)
+        for kind in {"edge": ("uplink", "neighbour"), "cloud": of_cloud}.get(config.tier, ()):
             for sender in ("", *topology.devices, *topology.edges):
                 if (back := self._config_from(sender, kind)).emulated:
                     check_rate(back.down_rate)  # now, because the first link is made when a node connects

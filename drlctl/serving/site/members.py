@@ -30,6 +30,9 @@ ROLES_OF_PEERS: dict[tuple[Tier, Tier], tuple[Role, ...]] = {
     ("cloud", "edge"): ("peer",),
 }
 """(Tier of a machine, tier of another) -> the roles of the other one there."""
+DIRECT_ROUTE = "topology.cloud_uplink.emulated=false"
+"""With this setting, devices may also send requests straight to the cloud."""
+ROLES_ON_DIRECT_ROUTE: dict[tuple[Tier, Tier], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
 HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
 
 
@@ -168,13 +171,11 @@ class Members(msgspec.Struct, kw_only=True):
 
     def membership(self, machine: Member, controller_key: str, others: Sequence[Holder]) -> Membership:
         """What a machine may know of the site.  `others` as in `by_hand`."""
-        peers = [
-            Holder(name=other.name, key=other.key, roles=roles)
-            for other in self.machines
-            if other is not machine and (roles := ROLES_OF_PEERS.get((machine.tier, other.tier)))
-        ]
-        tier_above = TIERS[TIERS.index(machine.tier) + 1 :][:1]
-        above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tier_above and other.place]
+        roles = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if DIRECT_ROUTE in self.settings else {})
+        known = [other for other in self.machines if other is not machine and (machine.tier, other.tier) in roles]
+        peers = [Holder(name=other.name, key=other.key, roles=roles[machine.tier, other.tier]) for other in known]
+        tiers_above = TIERS[TIERS.index(machine.tier) + 1 :]
+        above = [ServerPlace(key=other.key, place=other.place) for other in known if other.tier in tiers_above and other.place]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
         return Membership(
             name=machine.name, tier=machine.tier, settings=self.settings, allowed=(controller, *others, *peers), above=tuple(above)

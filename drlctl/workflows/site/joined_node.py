@@ -27,6 +27,7 @@ from drlctl.serving.node import serve
 from drlctl.serving.site.certificate import ensure_certificate
 from drlctl.serving.site.follower import Follower
 from drlctl.serving.site.machine import Machine, own_key
+from drlctl.serving.site.members import DIRECT_ROUTE
 from drlctl.serving.systemd import counts_as_started
 from drlctl.system.cluster import in_scenario
 from drlctl.system.state import STATE_NAME, RunningState, remove_state, start_s, write_state
@@ -44,6 +45,7 @@ SETTINGS = (
     "topology.telemetry_period_s",
     "topology.radio",
     "topology.compute_power.",
+    DIRECT_ROUTE,
     "workload.max_similarity",
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""

@@ -56,6 +56,18 @@ def test_any_time_between_all_threads_and_one_is_as_expected(factor: float, rati
     assert measured_s / expected_s == pytest.approx(ratio)
 
 
+def test_on_the_direct_route_the_cloud_is_compared_with_the_edge_that_the_policy_saw() -> None:
+    model = true_model()
+    index = next(index for index, each in enumerate(model.decisions) if each.cuts == (0, model.exit_ends[each.exit]))
+    decision = replace(model.decisions[index], cuts=(0, 0))
+    ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(0.0, 0.0, model.edge_s[index]))
+    seen = make_observation(cloud__reachable=False)
+    device, edge, cloud = seen.nodes
+    times = RequestComparer(model).times(replace(seen, nodes=(device, replace(edge, time_factor=0.25), cloud)), ended)
+    assert "edge" not in times
+    assert times["cloud"].measured_s / times["cloud"].expected_s == pytest.approx(4.0)
+
+
 def test_small_and_short_changes_are_no_drift() -> None:
     _, world = supervised()
     world.slowdowns = {"edge": 1.5, "uplink": 1.5}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import EpisodeStarted, Leaving, Ping, StartEpisode, local_id
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
@@ -11,7 +12,7 @@ from drlctl.runtime.protocol.events import RestartLinks, Send, Source
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer
 from drlctl.runtime.topology import LinkConfig, Topology
-from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 from tests.runtime.protocol_helpers import received
 
 
@@ -38,6 +39,13 @@ def test_each_peer_has_the_link_of_its_kind_and_clients_have_none() -> None:
     arrivals_s = [links.arrives_at_s(send("down", peer), 1.0) for peer in (b"device", b"edge-1", b"client")]
     assert arrivals_s == pytest.approx([1.01, 1.03, 1.0])
     assert links.arrives_at_s(send("controller"), 1.0) == 1.0
+
+
+def test_a_cloud_needs_the_trace_of_an_uplink_only_for_the_direct_route() -> None:
+    missing = LinkConfig(down_rate=TraceRate(path="missing.csv"))
+    EmulatedLinks(NodeConfig(name="cloud", tier="cloud", topology=Topology(uplink=missing)))
+    with pytest.raises(InvalidConfig, match=r"missing\.csv"):
+        EmulatedLinks(NodeConfig(name="cloud", tier="cloud", topology=Topology(cloud_uplink=missing)))
 
 
 def test_a_heartbeat_waits_behind_a_payload_but_the_start_of_an_episode_does_not() -> None:

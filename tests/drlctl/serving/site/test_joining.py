@@ -26,7 +26,7 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
-from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
+from drlctl.serving.site.members import DIRECT_ROUTE, REMEMBERED_S, changing_members, read_members
 from drlctl.serving.site.registry import REMOVED, Registry
 from drlctl.serving.site.tokens import Token, decode_token, encode_token, to_sign
 from drlctl.workflows.site.founding import edge_address, new_token, prepare_node, prepare_site
@@ -160,6 +160,10 @@ def test_each_machine_gets_only_its_peers_and_the_keys_allowed_by_hand(site: Sit
     assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",), "e2": ("edge",)}
     assert told["c"] == {"ada": ("client",), "e1": ("peer",), "e2": ("peer",)}
     assert site.registry.changes() == []
+    prepare_site(site.folder, settings=[DIRECT_ROUTE])
+    direct = {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
+    assert (direct["d1"], direct["e1"]) == (told["d1"] | {"c": ("edge",)}, told["e1"])
+    assert direct["c"] == told["c"] | {"d1": ("peer",), "d2": ("peer",)}
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,10 @@ import pytest
 
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, port_of
 from drlctl.serving.site.machine import join, own_key
+from drlctl.serving.site.members import DIRECT_ROUTE
 from drlctl.serving.site.tokens import Token
 from drlctl.system.client import Client
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
@@ -121,3 +123,29 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
             process.wait()
         stack.enter_context(running(device, "join"))
         until(lambda: computes(client, "fp32 x2 d7-e7"), LIMIT_S)
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_a_device_of_a_site_takes_the_direct_route_to_the_cloud(tmp_path: Path) -> None:
+    edge, cloud, device = (tmp_path / name for name in ("edge", "cloud", "device"))
+    address = free_address()
+    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0", "--set", DIRECT_ROUTE)
+    with contextlib.ExitStack() as stack:
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--name", "box", *own))
+        assert init.stdout is not None
+        lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        stack.enter_context(running(device, "join", next(lines), "--name", "pi", "--listen", address, "--http", ""))
+        stack.enter_context(running(cloud, "join", next(lines), "--name", "big", "--listen", free_address()))
+        client = stack.enter_context(Client(address))
+
+        def routes() -> set[tuple[str, str]]:
+            with contextlib.suppress(DrlctlError), Context() as context, Session(context, address) as session:
+                return {(route.edge, route.state) for route in session.status().routes}
+            return set()
+
+        until(lambda: routes() == {("box", "in use"), ("big", "in use")}, LIMIT_S)
+        init.terminate()
+        until(lambda: ("box", "does not answer") in routes(), LIMIT_S)
+        assert computes(client, "fp32 x2 d2-e2")
+        assert "refused" not in (cloud / "log").read_text()
