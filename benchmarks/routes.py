@@ -79,9 +79,8 @@ def main() -> None:
     given = parser.parse_args()
     base, profile = ensure_pair(load_scenario(given.scenario, settings=given.set), given.model, given.profile)
     seeds = range(1001, 1001 + given.seeds)
-    print(
-        "| rule | requests | in time | live cost | simulated cost | requests by route | answers by variant and exit |\n" + "|---" * 7 + "|"
-    )
+    titles = ("rule", "requests", "in time", "simulated", "live cost", "simulated", "by route", "by variant and exit", "failures")
+    print(f"| {' | '.join(titles)} |\n{'|---' * len(titles)}|")
     for routing in given.routing or ("price", "round-robin", "least-outstanding"):
         scenario = replace(base, topology=replace(base.topology, routing=routing))
         killed = given.kill or next(iter(scenario.topology.edges))
@@ -89,14 +88,16 @@ def main() -> None:
         system = EventSystem(scenario, profile, split="test")
         simulated = [outcome for seed in seeds for outcome in run_episode(system, Generalist(catalogued(scenario, profile)), seed).outcomes]
         live_cost, in_time = figures(scenario, live)
-        simulated_cost, _ = figures(scenario, simulated)
+        simulated_cost, simulated_in_time = figures(scenario, simulated)
         routes = Counter(outcome.route or "device" for outcome in live)
         variants = Counter(
             f"{outcome.decision.variant} x{outcome.exit}" for outcome in live if outcome.decision and outcome.exit is not None
         )
-        counts = [", ".join(f"{name} {number}" for name, number in each.most_common()) for each in (routes, variants)]
+        failures = Counter(f"{outcome.status} on {outcome.route or 'device'}" for outcome in live if outcome.status != "ok")
+        counts = [", ".join(f"{name} {number}" for name, number in each.most_common()) for each in (routes, variants, failures)]
         against = f"{simulated_cost:.3f} ({simulated_cost / live_cost - 1:+.1%})"
-        print(f"| {routing} | {len(live)} | {in_time:.1%} | {live_cost:.3f} | {against} | {' | '.join(counts)} |", flush=True)
+        cells = (routing, str(len(live)), f"{in_time:.1%}", f"{simulated_in_time:.1%}", f"{live_cost:.3f}", against, *counts)
+        print(f"| {' | '.join(cells)} |", flush=True)
 
 
 if __name__ == "__main__":

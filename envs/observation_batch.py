@@ -66,6 +66,8 @@ ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
 TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
 """The rows of `Observation.trends`."""
+OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
+"""The rows of `RawState.contention`: the jobs of other devices on edge, wan and cloud, those devices, and this one's requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
 
@@ -94,7 +96,7 @@ class RawState:
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `loaded` has the variants in memory for each observation, or None without such reports.
-    `contention` is float64 [5, N]: `Observation.contention`, `num_other_devices` and `trends.num_requests`; None if the device is alone.
+    `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
     """
 
     __slots__ = ("contention", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")

@@ -211,8 +211,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         given = schema_of(cost_model)
         if trained != given:
             raise InvalidBundle(
-                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand,"
-                " runs a training job, or predicts errors from inputs; train a bundle for this scenario"
+                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand"
+                " or runs a training job; train a bundle for this scenario"
             )
 
     def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:

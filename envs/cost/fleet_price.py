@@ -8,7 +8,7 @@ because those jobs, and the ones that follow them, wait that much longer.  Serve
 So a price rises until enough devices go elsewhere.
 
 Between two reports, other devices add work that this one does not know of.  So with a crowd, which is many requests of other devices, a
-decision also pays for the risk of a miss, and more for its own queues.  The risk is highest when all devices start at once, so a
+decision also pays for the risk of a miss, and more for all queues.  The risk is highest when all devices start at once, so a
 device's first requests pay most for it.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
@@ -20,33 +20,37 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, Inputs, machine_factors
+from drlctl.envs.cost.latency import LEAST_GAP_S, MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.envs.observation_batch import NUM_OTHERS, NUM_REQUESTS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
 
 HALF_CROWD = 300.0
 """The prices of a crowd count half if the other devices have so many requests within one deadline."""
-CROWD_QUEUE_FACTORS = (0.3, 0.0, 4.0)
+CROWD_QUEUE_FACTORS = (0.9, 0.0, 9.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
-CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.2, 4.0
+CROWD_OTHERS_FACTOR = 0.8
+"""The same for the price of the time that other devices lose."""
+CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.2, 5.0
 """The margins of FleetFactors are then higher by these.  All these constants did best on average in a dozen simulated fleets."""
 FIRST_REQUESTS = 10.0
 """The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9
 
 
-def crowd_of(contention: FloatArray, inputs: Inputs, deadline_s: float) -> FloatArray:
+def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
     """[N] from 0 for a device that is alone to 1 for an endless crowd.  It assumes that the others have as many requests as this one."""
-    own_per_s = np.maximum(inputs["arrival_rate_per_s"], 1 / inputs["recent_gap_s"])
-    squared = (np.minimum(contention[3], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD) ** 2
-    crowd: FloatArray = (squared / (1 + squared)).astype(own_per_s.dtype)
+    if raw.contention is None:
+        return np.zeros(len(raw))
+    own_per_s = np.maximum(np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S))
+    squared = (np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD) ** 2
+    crowd: FloatArray = squared / (1 + squared)
     return crowd
 
 
 def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the margin as a share of the deadline.  `factors` as in FleetPrice."""
-    first = (factors[4] + CROWD_FIRST_MARGIN * crowd) * np.exp((1 - contention[4]) / FIRST_REQUESTS)
+    first = (factors[4] + CROWD_FIRST_MARGIN * crowd) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = (factors[3] + CROWD_MARGIN * crowd + first).astype(crowd.dtype)
     return margin
 
@@ -63,9 +67,10 @@ class FleetPrice:
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """Those of the cost model."""
 
-    def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
+    def of_others(self, raw: RawState, crowd: FloatArray, factors: FloatArray) -> FloatArray:
         """[D, N] the price of the time that other devices lose."""
-        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[:3], MAX_COUNT) * factors[:3]
+        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
+        jobs *= factors[:3] * (1 + CROWD_OTHERS_FACTOR * crowd)
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := machine_factors(self._cost_model, raw)) is not None:
             jobs[0] *= machines[2]

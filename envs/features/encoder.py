@@ -15,7 +15,6 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
-from drlctl.envs.cost.fleet_price import crowd_of
 from drlctl.envs.cost.latency import INPUTS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
@@ -32,9 +31,6 @@ Float32Array = npt.NDArray[np.float32]
 
 SLACK_ZOOM = 4.0
 """Factor that enlarges the slack, because its values near zero matter most."""
-TRUST_IN_CROWDS = 3.0
-"""A network that was not trained for its fleet sees prior costs that are higher by up to this multiple in a crowd, and so corrects less.
-With 64 overloaded devices, that saved the generalist 2 to 3 %."""
 
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
@@ -302,8 +298,6 @@ class Encoder:
         _, prior_cost, slack = costs_and_slack
         with_queues = self._predictor.cost_with_queues(timeline)
         np.subtract(with_queues, np.minimum.reduce(with_queues, axis=0), out=prior_cost)
-        if timeline.contended is not None and timeline.contended.contention is not None and self.cost_model.fleet_factors is None:
-            prior_cost *= 1 + TRUST_IN_CROWDS * crowd_of(timeline.contended.contention, timeline.inputs, self.cost_model.deadline_s)
         np.subtract(timeline.deadlines.refresh(), timeline.latency_s, out=slack)
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
         np.maximum(slack, limits.least_slack, out=slack)

@@ -44,9 +44,9 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     """100 others have 300 requests in a deadline, so the crowd counts half.
 
-    At the 11th request the margin is 0.1 + 0.1 + (e - 2 + 2) / e deadlines.  The queues of device and edge cost 15 and 200 % more.
+    At the 11th request the margin is 0.1 + 0.1 + (e - 2.5 + 2.5) / e deadlines.  The queues of device and edge cost 45 and 450 % more.
     """
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=np.e - 2))
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=np.e - 2.5))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
@@ -57,10 +57,14 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
     device, _, edge = model.queue_factors
-    queues = model.objective.latency_per_s * (0.15 * device * timeline["device_imposed"] + 2 * edge * timeline["edge_imposed"])
+    queues = model.objective.latency_per_s * (0.45 * device * timeline["device_imposed"] + 4.5 * edge * timeline["edge_imposed"])
     chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
     np.testing.assert_allclose(predictor.cost_with_queues(timeline) - alone, queues + risk, atol=1e-8)
+    raw.contention[0] = 2.0
+    lost_s = 1.4 * 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
+    others = model.objective.latency_per_s * lost_s
+    np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
 
 
 @pytest.mark.slow

@@ -234,13 +234,13 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
 
 
 def test_both_agree_on_the_prices_of_a_crowd() -> None:
-    scenario = load_scenario("congested", settings=["topology.num_devices=12", "workload.num_requests=30"])
+    scenario = load_scenario("congested", settings=["topology.num_devices=32", "workload.num_requests=20"])
     costs = []
     for simulator in (VectorSim, EventSim):
         sim = simulator(*resolve(scenario, None), 4, expected_error=True, pool_size=1)
         rule, raw, total = QueuePrice(sim.cost_model), sim.reset(range(4)), 0.0
         assert raw.contention is not None
-        assert raw.contention[3:].tolist() == [[11] * 4, [1] * 4]
+        assert raw.contention[3:].tolist() == [[31] * 4, [1] * 4]
         for _ in range(sim.num_requests):
             step = sim.step(rule.choose(raw))
             raw, total = step.raw, total - step.reward.mean()
