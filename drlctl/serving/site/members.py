@@ -171,11 +171,15 @@ class Members(msgspec.Struct, kw_only=True):
 
     def membership(self, machine: Member, controller_key: str, others: Sequence[Holder]) -> Membership:
         """What a machine may know of the site.  `others` as in `by_hand`."""
-        roles = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if DIRECT_ROUTE in self.settings else {})
-        known = [other for other in self.machines if other is not machine and (machine.tier, other.tier) in roles]
-        peers = [Holder(name=other.name, key=other.key, roles=roles[machine.tier, other.tier]) for other in known]
-        tiers_above = TIERS[TIERS.index(machine.tier) + 1 :]
-        above = [ServerPlace(key=other.key, place=other.place) for other in known if other.tier in tiers_above and other.place]
+        has_direct_route = DIRECT_ROUTE in self.settings
+        roles_of_peers = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if has_direct_route else {})
+        peers = [
+            Holder(name=other.name, key=other.key, roles=roles)
+            for other in self.machines
+            if other is not machine and (roles := roles_of_peers.get((machine.tier, other.tier)))
+        ]
+        tiers_above = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
+        above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
         return Membership(
             name=machine.name, tier=machine.tier, settings=self.settings, allowed=(controller, *others, *peers), above=tuple(above)

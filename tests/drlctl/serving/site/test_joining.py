@@ -166,6 +166,18 @@ def test_each_machine_gets_only_its_peers_and_the_keys_allowed_by_hand(site: Sit
     assert direct["c"] == told["c"] | {"d1": ("peer",), "d2": ("peer",)}
 
 
+@pytest.mark.parametrize(("settings", "of_device"), [([], ["box"]), ([DIRECT_ROUTE], ["box", "big"])])
+def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, settings: list[str], of_device: list[str]) -> None:
+    prepare_site(site.folder, settings=settings)
+    tiers: dict[str, Tier] = {"box": "edge", "big": "cloud", "pi": "device"}
+    for name, tier in tiers.items():
+        site.start(name, tier, place=Place(port=7000))
+    site.registry.changes()
+    names = {key.public: name for name, key in site.keys.items()}
+    above = {name: [names[server.key] for server in site.start(name, tier).above] for name, tier in tiers.items()}
+    assert above == {"pi": of_device, "box": ["big"], "big": []}
+
+
 @pytest.mark.parametrize(
     ("source", "is_exact", "hosts"),
     [
