@@ -130,7 +130,7 @@ class CandidateScorer(nn.Module):
         state_weight, candidate_weight, bias = self._first_layer()
         of_states = (obs["state"] @ state_weight.T + bias).unsqueeze(1)
         size = math.ceil(BLOCK / candidates.shape[1])
-        blocks = zip(candidates.split(size), of_states.split(size), strict=True)
+        blocks = zip(torch.split(candidates, size), torch.split(of_states, size), strict=True)
         learned = torch.cat([self._later_layers((block @ candidate_weight.T).add_(of_state)) for block, of_state in blocks])
         prior = candidates[:, :, self.shape.prior_index]
         scores: Tensor = self.log_kappa.exp() * (OUTPUT_GAIN * learned - prior)

@@ -20,10 +20,11 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import LEAST_GAP_S, MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
+from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import NUM_OTHERS, NUM_REQUESTS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
+from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
 """The prices of a crowd count half if the other devices have so many requests within one deadline."""
