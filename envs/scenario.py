@@ -98,11 +98,11 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The same for the link from the edge to the cloud."""
     cloud: NotNegative = 10.0
     """The same for the cloud."""
-    margin: NotNegative = 0.0
-    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline.
-    A busy crowd adds to this margin and to the next."""
+    margin: NotNegative = 0.15
+    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline."""
     first_margin: NotNegative = 0.0
-    """A further margin for about the first ten requests of a device. If all devices start together, no price has risen yet."""
+    """A further margin for about the first ten requests of a device. If all devices start together, no price has risen yet.
+    A busy crowd adds to it."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

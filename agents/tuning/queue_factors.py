@@ -57,8 +57,8 @@ _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
 _FLEET_ROUNDS = 5
 """A fleet has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
-_MARGINS = (0.1, 0.3)
-"""The usual margins are 0, from which a search in logarithms cannot start."""
+_FIRST_MARGIN = 0.3
+"""The usual one is 0, from which a search in logarithms cannot start."""
 
 
 def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
@@ -96,7 +96,7 @@ def tuned_fleet_factors(
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or catalogued(scenario, profile).decisions
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
-    centre, seeds = _search(scenario, profile, decisions, (*usual[:-2], *_MARGINS), _FLEET_SPREAD, effort)
+    centre, seeds = _search(scenario, profile, decisions, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
     device, uplink, edge, *of_fleet = _rounded(rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)

@@ -7,8 +7,8 @@ For the edge, the wan and the cloud, a decision pays
 because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/peers/contention.py).
 So a price rises until enough devices go elsewhere.
 
-Between two reports, other devices add work that this one does not know of.  So with a crowd, which is many requests of other devices, a
-decision also pays for the risk of a miss, and more for all queues.  The risk is highest when all devices start at once, so a
+Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
+In a crowd, which is many requests of other devices, it pays more for all queues.  The risk is highest when a crowd starts at once, so a
 device's first requests pay most for it.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
@@ -28,12 +28,12 @@ from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
 """The prices of a crowd count half if the other devices have so many requests within one deadline."""
-CROWD_QUEUE_FACTORS = (0.9, 0.0, 9.0)
+CROWD_QUEUE_FACTORS = (0.6, 0.0, 9.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
-CROWD_OTHERS_FACTOR = 0.8
+CROWD_OTHERS_FACTOR = 0.4
 """The same for the price of the time that other devices lose."""
-CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.2, 5.0
-"""The margins of FleetFactors are then higher by these.  All these constants did best on average in a dozen simulated fleets."""
+CROWD_FIRST_MARGIN = 3.0
+"""The first margin of FleetFactors is then higher by this.  All these constants did best on average in 20 simulated fleets."""
 FIRST_REQUESTS = 10.0
 """The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9
@@ -50,9 +50,9 @@ def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
 
 
 def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
-    """[N] the margin as a share of the deadline.  `factors` as in FleetPrice."""
+    """[N] the margin as a share of the deadline; 0 without other devices.  `factors` as in FleetPrice."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
-    margin: FloatArray = (factors[3] + CROWD_MARGIN * crowd + first).astype(crowd.dtype)
+    margin: FloatArray = ((factors[3] + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
 
 

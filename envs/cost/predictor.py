@@ -250,17 +250,20 @@ class Predictor:
 
         `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
         """
+        return self.with_prices(timeline, factors)[1]
+
+    def with_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
+        """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `cost_with_queues`."""
         raw = timeline.contended
         prices = self._queue_prices if factors is None else self.cost_model.objective.latency_per_s * factors[:3]
         if raw is None or raw.contention is None:
-            return _with_later(timeline, prices)
+            return timeline.cost, timeline.cost + _of_later(timeline, prices)
         of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
         crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
-        cost = _with_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))
-        cost += self._fleet.of_others(raw, crowd, of_fleet)
+        cost = timeline.cost + self._fleet.of_others(raw, crowd, of_fleet)
         margin = margin_of(raw.contention, crowd, of_fleet)
         cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
-        return cost
+        return cost, cost + _of_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
@@ -350,12 +353,11 @@ class _FileEffects:
         return None if input_bytes is None else np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
-def _with_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
-    """[D, N] the cost, plus the imposed delays at these prices of a second, [3] or [3, N]."""
+def _of_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
+    """[D, N] the imposed delays at these prices of a second, [3] or [3, N]."""
     imposed_s = timeline.imposed_s
-    later = prices @ imposed_s.reshape(3, -1) if prices.ndim == 1 else (prices[:, None] * imposed_s).sum(axis=0)
-    cost: FloatArray = timeline.cost + later.reshape(timeline.cost.shape)
-    return cost
+    later: FloatArray = prices @ imposed_s.reshape(3, -1) if prices.ndim == 1 else (prices[:, None] * imposed_s).sum(axis=0)
+    return later.reshape(timeline.cost.shape)
 
 
 def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

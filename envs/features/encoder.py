@@ -71,7 +71,7 @@ CANDIDATE_FIELDS = (
         0,
         BOUND,
     ),
-    Field("cost", "predicted cost; 5 where masked", "cost", 0, BOUND),
+    Field("cost", "predicted cost, in a fleet with the prices of contention and risk; 5 where masked", "cost", 0, BOUND),
     Field("latency", "predicted latency", "T", 0, BOUND),
     Field("wait", "of that, waiting in queues", "T", 0, BOUND),
     Field("slack", "deadline - predicted latency", "T/4", -BOUND, BOUND),
@@ -291,12 +291,12 @@ class Encoder:
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
 
     def _complete(self, timeline: Timeline, limits: _Limits) -> None:
-        """Add prior cost and slack, and clip."""
+        """Add the prices of a fleet, prior cost and slack, and clip."""
         rows = timeline.rows
         costs_and_slack = rows[_COSTS_AND_SLACK]
         times = rows[_TIMES]
-        _, prior_cost, slack = costs_and_slack
-        with_queues = self._predictor.cost_with_queues(timeline)
+        cost, prior_cost, slack = costs_and_slack
+        cost[:], with_queues = self._predictor.with_prices(timeline)  # the generalist has learned alone, and would undo a fleet's prices
         np.subtract(with_queues, np.minimum.reduce(with_queues, axis=0), out=prior_cost)
         np.subtract(timeline.deadlines.refresh(), timeline.latency_s, out=slack)
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)

@@ -17,6 +17,8 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
+from drlctl.envs.features.field import BOUND
 from drlctl.envs.make import make_sim_vec, resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
@@ -44,9 +46,9 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     """100 others have 300 requests in a deadline, so the crowd counts half.
 
-    At the 11th request the margin is 0.1 + 0.1 + (e - 2.5 + 2.5) / e deadlines.  The queues of device and edge cost 45 and 450 % more.
+    At the 11th request the margin is 0.2 + (e - 1.5 + 1.5) / e deadlines.  The queues of device and edge cost 30 and 450 % more.
     """
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1, first_margin=np.e - 2.5))
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1.5))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
@@ -57,14 +59,16 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
     device, _, edge = model.queue_factors
-    queues = model.objective.latency_per_s * (0.45 * device * timeline["device_imposed"] + 4.5 * edge * timeline["edge_imposed"])
+    queues = model.objective.latency_per_s * (0.3 * device * timeline["device_imposed"] + 4.5 * edge * timeline["edge_imposed"])
     chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
     np.testing.assert_allclose(predictor.cost_with_queues(timeline) - alone, queues + risk, atol=1e-8)
     raw.contention[0] = 2.0
-    lost_s = 1.4 * 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
+    lost_s = 1.2 * 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
     others = model.objective.latency_per_s * lost_s
     np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
+    seen = Encoder(model).encode(raw).candidates[0, :, [field.name for field in CANDIDATE_FIELDS].index("cost")]
+    np.testing.assert_allclose(seen, np.minimum(predictor.run(raw).cost + risk + others, BOUND)[:, 0], rtol=1e-4)
 
 
 @pytest.mark.slow
