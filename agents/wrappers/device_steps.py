@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
-from drlctl.envs.cost.fleet_price import FleetPrice, crowd_of
+from drlctl.envs.cost.fleet_price import FleetPrice
 from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 
@@ -65,9 +65,7 @@ class DeviceSteps(OffloadWrapper):
         ids = self._fleet.sim.request_ids
         self._earlier.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
         self._step_of[self._envs, ids] = len(self._prices)
-        raw = self._fleet.raw
-        crowd = crowd_of(raw, self._fleet.cost_model.deadline_s)
-        self._prices.append(self._price.of_others(raw, crowd, self._price.factors)[actions, self._envs])
+        self._prices.append(self._price.of_others(self._fleet.raw, self._price.factors)[actions, self._envs])
         result = super().step(actions)
         ended = self._fleet.ended
         self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))

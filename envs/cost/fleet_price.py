@@ -8,8 +8,8 @@ because those jobs, and the ones that follow them, wait that much longer.  Serve
 So a price rises until enough devices go elsewhere.
 
 Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
-In a crowd, which is many requests of other devices, it pays more for all queues.  The risk is highest when a crowd starts at once, so a
-device's first requests pay most for it.
+In a crowd, which is many requests of other devices, it pays more for its own queue and for that of the edge.  The risk is highest when a
+crowd starts at once, so a device's first requests pay most for it.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """
@@ -30,10 +30,9 @@ HALF_CROWD = 300.0
 """The prices of a crowd count half if the other devices have so many requests within one deadline."""
 CROWD_QUEUE_FACTORS = (0.6, 0.0, 9.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
-CROWD_OTHERS_FACTOR = 0.4
-"""The same for the price of the time that other devices lose."""
-CROWD_FIRST_MARGIN = 3.0
-"""The first margin of FleetFactors is then higher by this.  All these constants did best on average in 20 simulated fleets."""
+CROWD_FIRST_MARGIN = 4.0
+"""The first margin of FleetFactors rises by this times the square of the crowd.
+All these constants did best on average in 20 simulated fleets."""
 FIRST_REQUESTS = 10.0
 """The first margin falls by a factor of e with so many requests."""
 _NO_MARGIN_S = 1e-9
@@ -51,7 +50,7 @@ def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
 
 def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the margin as a share of the deadline; 0 without other devices.  `factors` as in FleetPrice."""
-    first = (factors[4] + CROWD_FIRST_MARGIN * crowd) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
+    first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = ((factors[3] + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
 
@@ -68,10 +67,10 @@ class FleetPrice:
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """Those of the cost model."""
 
-    def of_others(self, raw: RawState, crowd: FloatArray, factors: FloatArray) -> FloatArray:
+    def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
         """[D, N] the price of the time that other devices lose."""
         jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
-        jobs *= factors[:3] * (1 + CROWD_OTHERS_FACTOR * crowd)
+        jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := machine_factors(self._cost_model, raw)) is not None:
             jobs[0] *= machines[2]

@@ -260,7 +260,7 @@ class Predictor:
             return timeline.cost, timeline.cost + _of_later(timeline, prices)
         of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
         crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
-        cost = timeline.cost + self._fleet.of_others(raw, crowd, of_fleet)
+        cost = timeline.cost + self._fleet.of_others(raw, of_fleet)
         margin = margin_of(raw.contention, crowd, of_fleet)
         cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
         return cost, cost + _of_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))

@@ -46,9 +46,9 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     """100 others have 300 requests in a deadline, so the crowd counts half.
 
-    At the 11th request the margin is 0.2 + (e - 1.5 + 1.5) / e deadlines.  The queues of device and edge cost 30 and 450 % more.
+    At the 11th request the margin is 0.2 + (e - 1 + 1) / e deadlines.  The queues of device and edge cost 30 and 450 % more.
     """
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1.5))
+    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
@@ -64,7 +64,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
     np.testing.assert_allclose(predictor.cost_with_queues(timeline) - alone, queues + risk, atol=1e-8)
     raw.contention[0] = 2.0
-    lost_s = 1.2 * 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
+    lost_s = 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
     others = model.objective.latency_per_s * lost_s
     np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
     seen = Encoder(model).encode(raw).candidates[0, :, [field.name for field in CANDIDATE_FIELDS].index("cost")]
