@@ -61,7 +61,8 @@ class SimulatedDevice:
         self._random = random.Random(name)
         self._speed = self._random.uniform(1.0, 3.0)
         self._seen = busy_observation()
-        self._index = max((index for index, size in enumerate(model.uplink_bytes) if not size), key=model.mean("device_s").__getitem__)
+        local = (index for index, size in enumerate(model.mean("uplink_bytes")) if not size)
+        self._index = max(local, key=model.mean("device_s").__getitem__)
         self._nodes = tuple(self._telemetry(tier, self._speed if tier == "device" else 1.0) for tier in messages.TIERS)
         self._ids = itertools.count()
         self._next_at_s = 0.0

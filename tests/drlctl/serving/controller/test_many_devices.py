@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from benchmarks import many_devices
 from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, PolicyView, ReleaseView
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
 from drlctl.runtime.transport import guard
@@ -125,3 +126,12 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
             watching.check()
         numbers.append(len(looks) // 1000)
     assert numbers == [1, 1, 2, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.live
+def test_a_real_controller_follows_the_devices_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The benchmark fails unless all devices get each release, and the controller notices those that are slow or broken."""
+    monkeypatch.setattr(many_devices, "STEADY_S", 0.0)
+    monkeypatch.setattr("sys.argv", ["many_devices", "--devices", "24", "--rate", "20"])
+    many_devices.main()
