@@ -48,8 +48,8 @@ def command(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Setting of all machines, like topology.edge.cores=2; may be repeated. They replace the earlier ones, and '' removes"
-            " those [default: none].",
+            help="Setting of all machines, like topology.edge.cores=2; may be repeated. The site keeps its other settings. KEY= resets"
+            " one [default: none].",
         ),
     ] = None,
     listen: Annotated[str, typer.Option(help="Address of the controller [default: tcp://0.0.0.0:7003].")] = "",
@@ -82,7 +82,7 @@ def command(
         services.check_systemd()
     with ProgressLine() as progress:
         first = founding.first_release(folder, models or (), bundle, progress)
-    founding.prepare_site(folder, listen, http, address or (), settings)
+    founding.prepare_site(folder, listen, http, address or (), settings or ())
     if first is not None:
         publish(folder, *first)
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
@@ -106,6 +106,7 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
 
     members = read_members(folder)
     print_text(f"The site runs, {how}. Its state is in {folder}")
+    print_text(f"Settings: {', '.join(members.settings) or 'the defaults'}")
     print_text(f"Live page: {page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
     for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 else ():
         print_text()

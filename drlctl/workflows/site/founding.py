@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from drlctl.agents.learned.bundle import Bundle, load_bundle
+from drlctl.envs.scenario import changed
+from drlctl.runtime.config import setting_tables
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, new_seed
@@ -56,9 +58,13 @@ def first_release(folder: Path, models: Sequence[str], bundle: Path | None, prog
     return model_dirs, trained or generalist_bundle(model_dirs[0])
 
 
-def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = (), settings: Sequence[str] | None = None) -> None:
-    """Make a site's folder, or change what is given of an existing one.  The arguments are as in Members.  Raises InvalidConfig."""
-    scenario_of(tuple(filter(None, settings or ())))
+def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = (), settings: Sequence[str] = ()) -> None:
+    """Make a site's folder, or change what is given of an existing one.
+
+    `settings` are changes, as in `change_settings`.  The other arguments are as in Members.  Raises InvalidConfig.
+    """
+    if not has_members(folder):
+        change_settings((), settings)  # a wrong setting leaves no folder behind
     if listen and not port_of(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
     check_listen(listen, insecure=False, keys=str(folder))
@@ -74,8 +80,28 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
         members.listen = listen or members.listen
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
-        members.settings = members.settings if settings is None else tuple(filter(None, settings))
+        members.settings = change_settings(members.settings, settings)
     ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
+
+
+def change_settings(settings: Sequence[str], changes: Sequence[str]) -> tuple[str, ...]:
+    """A site's settings after these changes.  `KEY=VALUE` sets one key, `KEY=` resets one, and all others stay.
+
+    Raises InvalidConfig if the result is invalid, or if a reset finds nothing to remove.
+    """
+    for change in changes:
+        tables = setting_tables(change)
+        # an earlier setting stays unless the change overwrites all of it
+        kept = [setting for setting in settings if changed(setting_tables(setting), tables) != tables]
+        if change.partition("=")[2]:
+            kept.append(change)
+        elif len(kept) == len(settings):
+            raise InvalidConfig(
+                f"{change!r} resets nothing; expected the key of one of the site's settings: {', '.join(settings) or 'none'}"
+            )
+        settings = kept
+    scenario_of(settings)
+    return tuple(settings)
 
 
 def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions) -> Machine | None:

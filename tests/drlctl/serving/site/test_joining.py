@@ -239,6 +239,44 @@ def test_the_first_node_is_a_member_with_the_settings_of_the_site(site: Site) ->
     assert prepare_node(site.folder, "box", "edge", NodeOptions()) is None
 
 
+PRIVATE = "workload.max_similarity=0"
+
+
+def test_a_device_keeps_its_privacy_limit_when_another_setting_changes(site: Site) -> None:
+    prepare_site(site.folder, settings=[PRIVATE])
+    prepare_site(site.folder, settings=["topology.edge.cores=2"])
+    prepare_site(site.folder)
+    machine = prepare_node(site.folder, "pi", "device", NodeOptions())
+    assert machine is not None
+    config = node_config(site.folder / "node", machine)
+    assert (config.topology.edge.cores, config.max_similarity) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("changes", "kept"),
+    [
+        (["edge.cores=2", "edge.cores=3"], [1]),
+        (["edge.cores=2", "cloud.cores=3", "edge.cores="], [1]),
+        (["edge.cores=2", "cloud.cores=3", "edge="], [1]),
+        (["cloud_uplink.emulated=false", "cloud_uplink.emulated="], []),
+        (["edge.batching={max_batch=2}", "edge.batching={max_hold_s=0.1}"], [0, 1]),
+    ],
+)
+def test_a_change_replaces_or_resets_only_its_own_key(site: Site, changes: list[str], kept: list[int]) -> None:
+    changes = [f"topology.{change}" for change in changes]
+    for change in [PRIVATE, *changes]:
+        prepare_site(site.folder, settings=[change])
+    assert read_members(site.folder).settings == (PRIVATE, *(changes[index] for index in kept))
+
+
+@pytest.mark.parametrize("wrong", ["", "=", "workload.max_sim=", "workload.max_similarity", "topology.edge.cores=-1"])
+def test_a_refused_change_leaves_all_settings(site: Site, wrong: str) -> None:
+    prepare_site(site.folder, settings=[PRIVATE])
+    with pytest.raises(InvalidConfig):
+        prepare_site(site.folder, settings=["workload.max_similarity=1", wrong])
+    assert read_members(site.folder).settings == (PRIVATE,)
+
+
 @pytest.mark.parametrize(
     "setting", ["model=evil:factory", "topology.uplink.rate.path=/etc/passwd", "topology.edge.colour=1", "fit.data.private=false"]
 )
