@@ -25,7 +25,7 @@ SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
 class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Techniques that decisions can use besides cuts, exits and variants."""
+    """Techniques that decisions can use besides cuts, exits and variants. For your own model, `[workload]` must allow the lossy ones."""
 
     codecs: tuple[str, ...] = ("identity",)
     """Codecs that a decision may choose for the tensors on the links. `identity` must be among them."""

@@ -13,10 +13,15 @@ import numpy as np
 
 from drlctl.envs.arrivals import replayed_arrivals
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
+from drlctl.runtime.artifacts.losses import EXITS, Allowance, name_codec
 from drlctl.runtime.config import FilePath, check_ranges
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
+from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.topology import require
+from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
+
+ALLOWANCE_KEYS = ("workload.max_changed_answers", "workload.allow_lossy")
 
 
 class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -40,6 +45,11 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     max_similarity: Fraction = 1.0
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. Cuts that `drlctl profile --privacy` has not measured exceed every limit."""
+    max_changed_answers: Fraction | None = None
+    """Share of the answers of each class that may differ from those of the untouched model. A variant, exit or codec is used only if
+    `drlctl models show` has evidence that it keeps this limit; 1 allows all. Default: 0, but 1 for the models that come with drlctl."""
+    allow_lossy: tuple[str, ...] = ()
+    """Techniques that may be used whatever they change: variants such as `int8`, `exits`, and codecs such as `webp30` or `fp16-codec`."""
     inputs: InputsConfig = InputsConfig()
     """Pictures that the requests carry."""
     arrivals: FilePath = ""
@@ -48,6 +58,15 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     def __post_init__(self) -> None:
         check_ranges(self)
+        known = {EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS)}
+        for name in self.allow_lossy:
+            is_known = known.issuperset(name.split("+")) or is_for_pictures(name)
+            require(is_known, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
+
+    @property
+    def allowance(self) -> Allowance:
+        """The losses that the owner allows."""
+        return Allowance(self.max_changed_answers, self.allow_lossy)
 
 
 class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -39,7 +39,7 @@ Buffer = bytes | memoryview
 MAX_BYTES = 2**31
 """Largest size of the decoded pictures of one data set.  It also protects against files whose header has a wrong size."""
 REDUCING_GAP = 2
-"""A JPEG file is decoded at a lower resolution if that is still at least this multiple of the size to which it is resized."""
+"""`draft` decodes a JPEG file at a lower resolution if that is still at least this multiple of the size to which it is resized."""
 
 _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
@@ -95,8 +95,9 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Of a crop's offset if the rest is odd: to the even number as in torchvision and timm, or down as in transformers."""
     padding: Annotated[int, msgspec.Meta(ge=0, le=255)] = 114
     """Grey level of the padding.  Source: the letterbox of Ultralytics and of YOLOX."""
-    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv"] = "bilinear"
-    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear between the four nearest pixels."""
+    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv", "draft"] = "bilinear"
+    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear between the four nearest pixels.
+    `draft` is bilinear, but decodes large JPEG files at a lower resolution.  That is faster, and changes the values a little."""
     colours: Literal["rgb", "bgr"] = "rgb"
     scale: float = 1 / 255
     """The network gets (level * scale - mean) / std, for levels of 0 to 255."""
@@ -113,9 +114,9 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     @property
-    def averages(self) -> bool:
-        """Whether the interpolation averages over all pixels when it shrinks a picture."""
-        return self.interpolation not in ("nearest", "opencv")
+    def resampling(self) -> Image.Resampling:
+        """Pillow's filter."""
+        return Image.Resampling[self.interpolation.replace("draft", "bilinear").upper()]
 
     def check_channels(self, channels: int) -> None:
         """Raise InvalidConfig unless mean and std fit pictures with so many channels."""
@@ -190,9 +191,9 @@ class Frame(NamedTuple):
         elif self.spec.interpolation == "opencv":
             resized = _resize_like_opencv(image, size, (x1, y1, x2, y2))
         elif placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
-            resized = image.resize(size, Image.Resampling[self.spec.interpolation.upper()], (x1, y1, x2, y2))
+            resized = image.resize(size, self.spec.resampling, (x1, y1, x2, y2))
         else:  # as torchvision and transformers do; resizing a part gives other values
-            whole = image.resize((placed.width, placed.height), Image.Resampling[self.spec.interpolation.upper()])
+            whole = image.resize((placed.width, placed.height), self.spec.resampling)
             resized = whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1]))
         if size == (self.width, self.height):
             return resized
@@ -201,8 +202,10 @@ class Frame(NamedTuple):
         return padded
 
     def needed_share(self, width: int, height: int) -> float:
-        """Share of the resolution of a picture of this size that the frame needs.  It is 1 unless the filter averages."""
-        return min(1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height)) if self.spec.averages else 1.0
+        """Share of the resolution of a picture of this size that the frame needs.  It is 1 except with `draft`."""
+        if self.spec.interpolation != "draft":
+            return 1.0
+        return min(1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height))
 
     def reduce(self, image: Image.Image) -> None:
         """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more."""

@@ -70,7 +70,9 @@ def command(
     from drlctl.serving.site.folder import NODE_NAME, site_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, machine_name
     from drlctl.serving.site.releases import publish
+    from drlctl.workflows.generalist import generalist_bundle, read_site_scenario
     from drlctl.workflows.site import founding, services
+    from drlctl.workflows.training.measured_site import renew_policy
 
     require_posix()
     configure()
@@ -82,9 +84,14 @@ def command(
         services.check_systemd()
     with ProgressLine() as progress:
         first = founding.first_release(folder, models or (), bundle, progress)
+    before = read_site_scenario(folder)
     founding.prepare_site(folder, listen, http, address or (), settings or ())
+    scenario = read_site_scenario(folder)
     if first is not None:
-        publish(folder, *first)
+        model_dirs, trained = first
+        publish(folder, model_dirs, trained or generalist_bundle(model_dirs[0], scenario))
+    elif scenario != before:
+        note(renew_policy(folder))
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
     machine = founding.prepare_node(folder, name, tier, options)
     units = [services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])]

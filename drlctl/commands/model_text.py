@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import saving_text
+from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
-from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.settings import ASSUMED
@@ -26,6 +26,7 @@ def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     _print_variants(built, wide)
     for variant, figures in built.variants.items() if with_exits else ():
         _print_exits(variant, figures, built.exit_ends, wide)
+    _print_lossy_choices(built, wide)
 
 
 def print_task(built: Built, wide: bool) -> None:
@@ -40,6 +41,7 @@ def print_task(built: Built, wide: bool) -> None:
         mean_s = (1 - figures.confidence.saved_fraction) * times_s[-1]
         rows.append((variant, "the cascade", f"{figures.confidence.accuracy:.1%}", f"{mean_s * 1e3:.1f}", "100.0%"))
     print_table(("variant", "model", "test accuracy", "ms", "answers in the cascade"), tuple(rows), wide=wide)
+    _print_lossy_choices(built, wide)
     _print_remarks(built)
     print_text(f"next: drlctl up --model {built.name}, or drlctl train --model {built.name}")
 
@@ -53,17 +55,17 @@ def print_compressed(built: Built, wide: bool) -> None:
     stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
     rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
     print_table(("variant", *stages), rows, wide=wide)
+    _print_lossy_choices(built, wide)
 
 
 def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     """Print a network that was added, and the next command."""
     _print_heading(built)
     _print_description(built, wide)
-    _print_variants(built, wide, "agreement" if is_unlabelled else "test accuracy")
+    _print_variants(built, wide, has_labels=not is_unlabelled)
     print_text()
     print_text("difference: the largest of any output value to that of the untouched model, at any cut")
-    if is_unlabelled:
-        print_text(f"agreement: {_describe_answer(built.answer)}")
+    _print_lossy_choices(built, wide)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
     if any(variant.accuracy for variant in built.variants.values()):
@@ -94,11 +96,33 @@ def _print_remarks(built: Built) -> None:
         print_text(f"warning: {warning}")
 
 
-def _describe_answer(kind: str) -> str:
-    """The condition under which a variant's answer is right."""
-    if kind == CLASS:
-        return "an answer is right if it is the class that the untouched model finds"
-    return f"an answer ({kind}) is right if its score, {KINDS[kind].measure}, is at least {KINDS[kind].right_from:g}"
+def _print_lossy_choices(built: Built, wide: bool) -> None:
+    """Print what each lossy choice saves and changes, and the settings that allow it."""
+    if not built.lossy_choices:
+        return
+    print_text()
+    rows = []
+    for name, each in built.lossy_choices.items():
+        bound = "not enough evidence" if each.lack else f"{each.bound:.1%} ({each.worst_class})"
+        rows.append((name, f"{each.saved_time:.0%}", f"{each.saved_traffic:.0%}", f"{each.num_changed} of {each.num_examples}", bound))
+    print_table(("lossy choice", "time saved", "bytes saved", "changed", "bound"), rows, wide=wide, prose="bound")
+    print_text()
+    print_text(f"changed: answers with {KINDS[built.answer].change}")
+    print_text("bound: no class has a larger share of changed answers, with 95 % confidence, if requests are like the examples")
+    choices = built.lossy_choices.values()
+    if lack := next(iter(choices)).lack:
+        print_text(f"not enough evidence: {lack}")
+    print_text()
+    print_text("No lossy choice is used unless you allow it, with an option of init, up, train or evaluate.")
+    bounds = [each.bound for name, each in built.lossy_choices.items() if each.bound < 1 and not name.endswith(CODEC_SUFFIX)]
+    if bounds:
+        print_text("To allow all choices up to a bound:")
+        print_text(f"  --set workload.max_changed_answers={min(bounds):g}")
+    print_text("To allow a technique, whatever it changes (list several to combine them):")
+    for name in sorted({name for each in choices for name in each.techniques}):
+        remark = "  (not on a site; techniques.codecs must list it too)" if name.endswith(CODEC_SUFFIX) else ""
+        print_text(f"  --set 'workload.allow_lossy=[\"{name}\"]'{remark}")
+    print_text()
 
 
 def _print_heading(built: Built) -> None:
@@ -112,24 +136,19 @@ def _print_heading(built: Built) -> None:
     print_text()
 
 
-def _print_variants(built: Built, wide: bool, quality: str = "test accuracy") -> None:
-    """Print a table of the variants.  `quality`: the title of their share of right answers."""
-    scored = built.answer != CLASS and any(report.accuracy for report in built.variants.values())
-    rows = tuple(_row(variant, report, scored=scored) for variant, report in built.variants.items())
+def _print_variants(built: Built, wide: bool, *, has_labels: bool = True) -> None:
+    """Print a table of the variants."""
+    rows = tuple(_row(variant, report, has_labels=has_labels) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
-    header = (
-        *("variant", quality, *(["mean score"] if scored else [])),
-        *("difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else [])),
-    )
+    header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
     print_table(header, rows, wide=wide)
 
 
-def _row(variant: str, report: VariantReport, *, scored: bool) -> tuple[str, ...]:
+def _row(variant: str, report: VariantReport, *, has_labels: bool) -> tuple[str, ...]:
     whole_s = sum(report.stage_reference_s) + report.head_reference_s[-1]
     return (
         variant,
-        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy) or "-",
-        *([" ".join(f"{score:.3f}" for score in report.mean_score)] if scored else []),
+        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy if has_labels) or "-",
         "-" if report.largest_difference is None else f"{report.largest_difference:.2g}",
         f"{whole_s * 1e3:.3f}",
         f"{report.num_parameters:,}",
@@ -166,13 +185,12 @@ def print_entry(entry: Entry, wide: bool) -> None:
     print_text(f"version   {entry.version}")
     print_text(f"built     {entry.directory}")
     print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
-    if spec is not None and spec.dataset and not spec.has_labels:
-        print_text(f"quality   {_describe_answer(entry.manifest.answer)}")
     built = report(Path(entry.directory or ""))
     _print_description(built, wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
-        _show_variant(name, variant, entry.manifest, wide)
+        _show_variant(name, variant, entry.manifest, wide, has_labels=spec is None or spec.has_labels)
+    _print_lossy_choices(built, wide)
 
 
 def _origin(entry: Entry) -> str:
@@ -189,18 +207,15 @@ def _training(spec: ModelSpec) -> str:
     return f"none; {measured} measured on {spec.dataset}"
 
 
-def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
+def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool, *, has_labels: bool) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
-    accuracy = variant.accuracy.get("test", ())
-    score = variant.mean_score.get("test", ())
+    accuracy = variant.accuracy.get("test", ()) if has_labels else ()
     rows = []
     for number, specs in enumerate(variant.cuts):
         seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}" if number < len(variant.stage_reference_s) else ""
         leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
         exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
-        if leaving and score and manifest.answer != CLASS:
-            exits += f" (mean score {score[leaving[-1]]:.3f})"
         rows.append((str(number), f"{variant.cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
     print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors")
 

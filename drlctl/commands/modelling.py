@@ -78,7 +78,10 @@ def add_command(
     fit: Annotated[str | None, _setting("How pictures get the input's size: crop, stretch, letterbox, or pad (right and below)")] = None,
     resize: ResizeOption = None,
     padding: Annotated[int | None, _setting("Grey level of the padding", min=0, max=255)] = None,
-    interpolation: Annotated[str | None, _setting("Pillow's nearest, bilinear, bicubic or lanczos; or opencv for cv2.resize")] = None,
+    interpolation: Annotated[
+        str | None,
+        _setting("Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes large JPEG files smaller"),
+    ] = None,
     bgr: Annotated[bool | None, _setting("Order of the colours: blue first, as in OpenCV, or red first", "--bgr/--rgb")] = None,
     scale: Annotated[float | None, _setting("Factor on levels of 0..255 before --mean and --std; mostly 1/255, or 1")] = None,
     mean: MeanOption = "",

@@ -5,6 +5,7 @@ A device with keys uses only bundles that a trainer has signed, alone or in a re
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from pathlib import Path
 from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, read_bundle
 from drlctl.agents.learned.signature import check_signature
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.keys.keyring import Keyring
@@ -23,6 +25,8 @@ from drlctl.serving.decisions import GuardedPolicy, prepare
 from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.fallback import DeviceFallback
 from drlctl.serving.generalist import generalist_for
+
+log = logging.getLogger(__name__)
 
 RECEIVED = Path("BUNDLE")
 """What errors call a bundle that came from the controller."""
@@ -55,6 +59,7 @@ class DeviceBundles:
     """Folder of the keyring; None if signatures do not matter."""
     scenario: Scenario | None = None
     """If given, a device without a bundle of its own makes the generalist for its first model, with this objective."""
+    allowance: Allowance = DEFAULT_ALLOWANCE
 
     def load(self, files: Sequence[bytes], models: Sequence[Manifest], max_drift: float, *, is_trusted: bool) -> BundleOnDevice:
         """As `PolicyStore.load`.  Raises InvalidBundle or InvalidProfile."""
@@ -81,4 +86,13 @@ class DeviceBundles:
         if manifest is None:
             raise InvalidBundle(f"the bundle is for model {name!r}, but the device has {', '.join(one.model for one in models)}")
         bundle.check_built(manifest)
-        return bundle
+        return self._keep_allowed(bundle, manifest)
+
+    def _keep_allowed(self, bundle: Bundle, manifest: Manifest) -> Bundle:
+        """The network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
+        cost_model = bundle.manifest.cost_model
+        allowed = [decision for decision in cost_model.decisions if self.allowance.allows(manifest, decision)]
+        if len(allowed) == cost_model.num_decisions:
+            return bundle
+        log.warning("workload.max_changed_answers allows only %d of the policy's %d decisions", len(allowed), cost_model.num_decisions)
+        return bundle.fitted(cost_model.restrict(allowed))

@@ -25,7 +25,7 @@ SCENARIO = "local"
 def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
     """The generalist with a reference profile (runtime/profiling/reference.py), packed and not signed.
 
-    Of the scenario, it uses the objective, the deadline, the energy model, the privacy limit and the codecs that the profile has.
+    Of the scenario, it uses the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
     No link and no load is drift for it.  `created_at` as in Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)

@@ -78,7 +78,9 @@ def serve(
 
 def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> DeviceBundles:
     needs_generalist = (config.above or config.discover) and not config.cost_model and not config.takes_released_models
-    return DeviceBundles(Path(config.bundle) if config.bundle else None, config.signers_dir, scenario if needs_generalist else None)
+    return DeviceBundles(
+        Path(config.bundle) if config.bundle else None, config.signers_dir, scenario if needs_generalist else None, config.allowance
+    )
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

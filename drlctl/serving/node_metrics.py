@@ -24,6 +24,7 @@ EVENTS: dict[str, str] = {
     "refused_decisions": "The fallback decided, because the controller refused to.",
     "bad_decisions": "A decision could not be carried out, and was replaced.",
     "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was refused, and a policy's was replaced.",
+    "loss_not_allowed": "A decision could have changed more answers than the owner allows, and was replaced.",
     "decided_again": "A request was lost with a node above, and decided again.",
     "overdue": "The answer from above was overdue, so the device began to compute the request too.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",

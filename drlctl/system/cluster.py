@@ -30,7 +30,7 @@ NODE_ENTRY = "drlctl.serving.node"
 def in_scenario(
     node: NodeConfig, scenario: Scenario, *, emulate: bool = False, providers: tuple[str, ...] = (), released: bool = False
 ) -> NodeConfig:
-    """A node's configuration with the scenario's topology and privacy limits.
+    """A node's configuration with the scenario's topology, and its limits for privacy and losses.
 
     A node without models of its own gets those of the scenario, which are built if needed; with `released`, those of its controller.
     `providers` replace the execution providers of the node's tier.
@@ -44,6 +44,7 @@ def in_scenario(
         node,
         model_dirs=folders,
         max_similarity=scenario.workload.max_similarity,
+        allowance=scenario.workload.allowance,
         topology=topology,
         training=msgspec.structs.replace(node.training, private=scenario.fit.data.private),
     )
@@ -98,6 +99,7 @@ def published_system(
                 controller=controller,
                 cost_model=str(cost_model or ""),
                 max_similarity=scenario.workload.max_similarity,
+                allowance=scenario.workload.allowance,
                 num_devices=scenario.num_devices,
                 training=msgspec.structs.replace(job_access(scenario), private=scenario.fit.data.private),
                 logs=logs,

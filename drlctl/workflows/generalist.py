@@ -9,13 +9,25 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from drlctl.agents.learned.bundle import Bundle, save_bundle
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.workload import ALLOWANCE_KEYS
+from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.reference import reference_profile
-from drlctl.serving.generalist import generalist_for
+from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.serving.generalist import SCENARIO, generalist_for
+from drlctl.serving.site.members import has_members, read_members
 
-PICTURE_CODECS = ("jpeg75", "webp30")
-"""Milder than those of a scenario, because few examples test them."""
+
+def read_site_scenario(site: Path) -> Scenario:
+    """The scenario of a site's policies: `local` with the losses that the site allows.  Raises InvalidConfig."""
+    settings = read_members(site).settings if has_members(site) else ()
+    return load_scenario(SCENARIO, settings=[setting for setting in settings if setting.startswith(ALLOWANCE_KEYS)])
+
+
+def list_picture_codecs(scenario: Scenario) -> list[str]:
+    """The usual codecs of the generalist, and those that the owner has named."""
+    return sorted({*PICTURE_CODECS, *filter(is_for_pictures, scenario.workload.allow_lossy)})
 
 
 def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
@@ -24,8 +36,9 @@ def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bund
     `scenario` gives the objective and the usual deadline; default: `local`, with 2 s.  The bundle is not signed: `save_bundle` does that.
     Raises UnknownModel if the folder is damaged.
     """
+    scenario = scenario or load_scenario(SCENARIO)
     created_at = datetime.now(UTC).isoformat(timespec="seconds")
-    return generalist_for(reference_profile(model_dir, PICTURE_CODECS), scenario, created_at)
+    return generalist_for(reference_profile(model_dir, list_picture_codecs(scenario)), scenario, created_at)
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
 from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, Way, publish
-from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.generalist import generalist_bundle, read_site_scenario
 
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
@@ -42,14 +42,15 @@ def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = 
     None if the site's present policy still fits; else the generalist.  Raises UnknownModel and InvalidRelease.
     """
     folder = ReleaseFolder(site)
+    scenario = read_site_scenario(site)
     if not (number := folder.present()):
-        return generalist_bundle(model_dirs[0]) if model_dirs else None
+        return generalist_bundle(model_dirs[0], scenario) if model_dirs else None
     decided = folder.bundle(folder.read(number).release).manifest.cost_model
     for model_dir in model_dirs:
         manifest = load_manifest(model_dir)
         if manifest.model == decided.model and not decided.fits_version(manifest.version):
-            return generalist_bundle(model_dir)
-    return generalist_bundle(model_dirs[0]) if model_dirs and decided.model in removed else None
+            return generalist_bundle(model_dir, scenario)
+    return generalist_bundle(model_dirs[0], scenario) if model_dirs and decided.model in removed else None
 
 
 def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> tuple[Release, Order]:

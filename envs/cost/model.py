@@ -319,8 +319,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 
 def allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
-    """The valid decisions that send no more of a picture than the scenario allows."""
-    valid = valid_decisions(profile, scenario.techniques)
+    """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows."""
+    allowance = scenario.workload.allowance
+    valid = tuple(each for each in valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
     if limit >= 1:
         return valid

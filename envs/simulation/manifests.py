@@ -51,6 +51,7 @@ def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec |
     return Manifest(
         model=profile.model,
         models=profile.models,
+        lossy_choices=profile.evidence,
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,

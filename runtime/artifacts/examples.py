@@ -52,6 +52,10 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         """All inputs of one request, as the network needs them."""
         return [np.asarray(each[index]) for each in (self.images, *self.further)]
 
+    def list_inputs(self) -> list[list[np.ndarray]]:
+        """`inputs` of every example."""
+        return [self.inputs(index) for index in range(len(self.labels))]
+
     def sent(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as a client sends them: a picture file is a tensor uint8 [number of bytes]."""
         if isinstance(self.images, PictureFiles):

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, version_of
@@ -80,8 +81,6 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the head of each exit."""
     accuracy: dict[str, tuple[float, ...]]
     """Split ("validation", "test") -> share of right answers of each exit. Empty for models without data."""
-    mean_score: dict[str, tuple[float, ...]] = {}
-    """Split -> mean score of each exit's answers, 0..1 (runtime/inference/quality.py). For classes it is the accuracy."""
     largest_difference: float | None = None
     """Largest absolute difference of an output value to that of the untouched model, at any cut.  None: they could not be compared."""
     exit_thresholds: tuple[float, ...] = ()
@@ -185,6 +184,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     warnings: tuple[str, ...] = ()
     """Signs that its settings are wrong."""
     variants: dict[str, VariantInfo]
+    lossy_choices: dict[str, Evidence] | None = None
+    """Those that were tested, by name. None for a model that comes with drlctl, and for one that an earlier drlctl built."""
     dataset: str
     """Name of the training data; empty for an untrained model."""
     built_on: str
@@ -194,6 +195,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def version(self) -> str:
         """Hash of everything that decides the answers. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
         return version_of(self)
+
+    @property
+    def evidence(self) -> dict[str, Evidence] | None:
+        """As in `JudgedModel`. A network that an earlier drlctl added has no evidence, so it is served exactly."""
+        if self.lossy_choices is None and self.own_inputs:
+            return {}
+        return self.lossy_choices
 
     def check(self, decision: Decision) -> None:
         """Raise UnknownModel or InvalidDecision if this model cannot carry out the decision."""

@@ -13,6 +13,7 @@ NOT_IN_VERSION = frozenset({
     "accuracy", "mean_score", "exit_shares", "reconstruction_ssim",
     "size_bytes", "num_parameters", "flops",
     "largest_difference", "parameters", "origins", "notes", "warnings",
+    "saved_time", "saved_traffic",
 })  # fmt: skip
 """Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count."""
 VERSION_DIGITS = 16

@@ -213,7 +213,8 @@ class Engine:
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_trial_inputs, self.manifest, variant, start)
-        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads, optimised)
+        is_exact = not variant.endswith(("int8", "fp16"))
+        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads, optimised, is_exact)
 
     def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""

@@ -24,12 +24,20 @@ class Provider(NamedTuple):
     """The provider's option that selects a device; empty: it has none."""
     devices: tuple[str, ...] = ("",)
     """Devices to measure if the configuration names no provider. "" is the default device."""
+    exact_options: tuple[tuple[str, str], ...] = ()
+    """Options that keep it from computing float32 with fewer bits. Source: the provider's page in ONNX Runtime's documentation."""
 
 
 PROVIDERS = {
     "tensorrt": Provider("TensorrtExecutionProvider", "onnxruntime-gpu", "device_id", devices=()),
-    "cuda": Provider("CUDAExecutionProvider", "onnxruntime-gpu", "device_id"),
-    "openvino": Provider("OpenVINOExecutionProvider", "onnxruntime-openvino", "device_type", devices=("GPU", "NPU", "CPU")),
+    "cuda": Provider("CUDAExecutionProvider", "onnxruntime-gpu", "device_id", exact_options=(("use_tf32", "0"),)),
+    "openvino": Provider(
+        "OpenVINOExecutionProvider",
+        "onnxruntime-openvino",
+        "device_type",
+        devices=("GPU", "NPU", "CPU"),
+        exact_options=(("precision", "ACCURACY"),),
+    ),
     "coreml": Provider("CoreMLExecutionProvider", "onnxruntime", "MLComputeUnits"),
     "directml": Provider("DmlExecutionProvider", "onnxruntime-directml", "device_id"),
     CPU: Provider("CPUExecutionProvider", "onnxruntime", devices=()),

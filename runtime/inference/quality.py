@@ -2,12 +2,12 @@
 
     kind        score                                           right from
     class       1 if the most likely class is the same          1
-    labels      share of the labels of either that both have    0.75
-    map         mean IoU of the classes in a segmentation map   0.75
-    sequence    share of positions with the same class          0.9
-    embedding   cosine similarity                               0.95
-    boxes       F1 score of the detected objects                0.75
-    tensors     1 - relative error                              0.9
+    labels      share of the labels of either that both have    1
+    map         lowest IoU of a class in a segmentation map     0.75
+    sequence    share of positions with the same class          1
+    embedding   cosine similarity                               0.99
+    boxes       F1 score of the detected objects                1
+    tensors     1 - largest relative error of a value           0.9
 
 The reference is the label, or the answer of the untouched model.  `Kind.summarise` reduces answers to what is compared, so that
 references are small.  To add another kind, add an entry to `KINDS`.
@@ -27,6 +27,8 @@ from drlctl.runtime.inference.boxes import find_objects, match_objects
 
 MAX_VALUES = 16_384
 """Largest number of positions or values that are compared.  Larger tensors are sampled evenly."""
+SMALLEST_VALUE = 1e-5
+"""Smaller values count as this large, because ONNX Runtime computes a sigmoid only to about 1e-7."""
 MAX_OBJECTS = 100
 """Largest number of objects that are compared, as in the COCO challenge."""
 
@@ -38,10 +40,12 @@ class Kind(NamedTuple):
     """The compact form of an answer's tensors, which have a batch of one.  In `KINDS` it takes the tensors that `kind_of` has read."""
     score: Callable[[np.ndarray, np.ndarray], float]
     """Score of a summary, compared with that of the reference."""
-    measure: str
-    """Name of the score."""
+    change: str
+    """What a changed answer has, in words."""
     right_from: float
     """Smallest score of a right answer."""
+    find_classes: Callable[[np.ndarray], np.ndarray] | None = None
+    """The classes that occur in a summary.  None: such answers have no classes."""
 
     def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
@@ -49,7 +53,10 @@ class Kind(NamedTuple):
 
     def grade(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
         """The score of an answer's tensors.  `reference`: the summary of the expected answer."""
-        found = self.summarise(answer)
+        return self.compare(self.summarise(answer), reference)
+
+    def compare(self, found: np.ndarray, reference: np.ndarray) -> float:
+        """The score of a summary, which may have another length than the reference."""
         if found.shape != np.shape(reference):
             found, reference = stack_summaries([found, reference])
         return self.score(found, reference)
@@ -80,13 +87,13 @@ def _padded(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
     return np.pad(values, [(0, extent - present) for extent, present in zip(shape, values.shape, strict=True)]) if values.ndim else values
 
 
-def mean_iou(found: np.ndarray, expected: np.ndarray) -> float:
-    """Mean intersection over union of the classes in `expected`.  Both have the class of each position.
+def lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
+    """The lowest intersection over union of a class in either map.  Both have the class of each position.
 
     Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.3; here for a single picture.
     """
-    masks = [(found == number, expected == number) for number in np.unique(expected)]
-    return float(np.mean([(one & other).sum() / (one | other).sum() for one, other in masks]))
+    masks = [(found == number, expected == number) for number in np.union1d(found, expected)]
+    return float(min((one & other).sum() / (one | other).sum() for one, other in masks))
 
 
 def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
@@ -96,9 +103,14 @@ def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def relative_accuracy(found: np.ndarray, expected: np.ndarray) -> float:
-    """1 - |found - expected| / |expected| with Euclidean norms, the lowest of all tensors [T, N]; 0 if it is negative."""
-    errors = np.linalg.norm(found - expected, axis=1) / np.maximum(np.linalg.norm(expected, axis=1), _TINY)
-    return float(np.clip(1 - errors, 0.0, 1.0).min())
+    """1 - the largest relative error of a value in the tensors [T, N]; 0 if it is negative.
+
+    An error is relative to the value plus its tensor's median magnitude, which counts up to 1.  So confidences count beside pixels.
+    """
+    magnitudes = np.abs(expected)
+    usual = [[np.median(row[row > 0]) if row.any() else 0.0] for row in magnitudes]
+    errors = np.abs(found - expected) / (magnitudes + np.clip(usual, SMALLEST_VALUE, 1.0))
+    return max(0.0, 1 - float(errors.max(initial=0)))
 
 
 _TINY = 1e-6
@@ -176,12 +188,12 @@ def _is_equal(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 KINDS = {
-    CLASS: Kind(_best_class, _is_equal, "accuracy", 1.0),
-    LABELS: Kind(_likely_labels, _shared_labels, "shared labels", 0.75),
-    BOXES: Kind(_first_objects, match_objects, "F1", 0.75),
-    "map": Kind(_class_map, mean_iou, "mean IoU", 0.75),
-    "sequence": Kind(_class_sequence, _is_equal, "equal positions", 0.9),
-    "embedding": Kind(_values, cosine_similarity, "cosine", 0.95),
-    TENSORS: Kind(_values, relative_accuracy, "1 - relative error", 0.9),
+    CLASS: Kind(_best_class, _is_equal, "another class", 1.0, np.unique),
+    LABELS: Kind(_likely_labels, _shared_labels, "other labels", 1.0, np.flatnonzero),
+    BOXES: Kind(_first_objects, match_objects, "a missing or additional object", 1.0, lambda objects: objects[:, 4]),
+    "map": Kind(_class_map, lowest_iou, "an IoU below 0.75 for a class", 0.75, np.unique),
+    "sequence": Kind(_class_sequence, _is_equal, "another class at a position", 1.0, np.unique),
+    "embedding": Kind(_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
+    TENSORS: Kind(_values, relative_accuracy, "a relative error above 0.1 in a value", 0.9),
 }
 """Kinds of answers by name."""

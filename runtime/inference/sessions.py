@@ -21,6 +21,7 @@ import psutil
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import memory_limit_bytes
+from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, is_convolutional, num_bytes, optimise
 
@@ -30,8 +31,9 @@ MIN_RUNS, MIN_TIMING_S = 5, 0.05
 """A provider is timed for at least this number of runs and this time. The fastest run counts."""
 MIN_GAIN = 0.1
 """Least share of the CPU's time that another provider must save, because it takes more time and memory to load."""
-MAX_DIFFERENCE = 0.05
-"""Largest accepted difference to the CPU's results, relative to the largest of them."""
+ROUNDED_SHARE, ROUNDED_TOLERANCE = 0.05, 0.5
+"""Providers round integers and float16 differently.  The results of such a graph may differ from the CPU's by this share of the largest
+one, and by this relative difference."""
 MEMORY_SHARE = 0.75
 """Share of the free memory that the tensors of all graphs may use. A request that needs more fails, and the process goes on."""
 WARNING, FATAL = 2, 4
@@ -51,10 +53,16 @@ class Graph(NamedTuple):
     num_threads: int = 1
     optimised: dict[bytes, OptimisedGraph] | None = None
     """A cache by `data`. With it, sessions on the CPU share the weights of convolutions (shared_weights.py)."""
+    is_exact: bool = True
+    """False for a variant with fewer bits than the owner's model."""
 
 
 class MissingProvider(SystemFailure):
     """An execution provider that no graph can use on this host."""
+
+
+class WrongProvider(SystemFailure):
+    """An execution provider whose results differ from the CPU's."""
 
 
 class ProviderSession:
@@ -125,9 +133,9 @@ class ProviderSession:
 
 
 def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
-    """Load a graph on one execution provider, with the CPU for unsupported operators, and run it once unless it is the CPU.
+    """Load a graph on one execution provider, with the CPU for unsupported operators, and compare one run with the CPU's.
 
-    Raises MissingProvider, SystemFailure if the provider supports none of the operators, and the errors of ONNX Runtime.
+    Raises MissingProvider, SystemFailure if it supports none of the operators, WrongProvider, and the errors of ONNX Runtime.
     """
     name, device = split_name(provider)
     kind = PROVIDERS[name]
@@ -142,6 +150,8 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     chosen = {kind.device_option: device} if device else {}
     if provider == "openvino:CPU":
         chosen["num_of_threads"] = str(graph.num_threads)
+    if graph.is_exact:
+        chosen |= kind.exact_options
     if name in ("cuda", "tensorrt"):
         _load_cuda()
     others = [(PROVIDERS["cuda"].full_name, chosen)] if name == "tensorrt" else []  # computes what TensorRT does not support
@@ -150,7 +160,10 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         raise MissingProvider("its device, driver or a library is missing")
     if not _computes(session, kind.full_name):
         raise SystemFailure("it supports no operator of this graph")
-    session.run(None, _trial_feed(session, graph))
+    feed = _trial_feed(session, graph)
+    expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
+    if not _is_close(session.run(None, feed), expected, is_exact=graph.is_exact):
+        raise WrongProvider("its results differ from those of the CPU")
     return session
 
 
@@ -201,7 +214,7 @@ def _options(graph: Graph) -> ort.SessionOptions:
 def rank_providers(graph: Graph) -> tuple[str, ...]:
     """The execution providers of this host that compute a graph faster than the CPU, from the fastest on, and then the CPU.
 
-    A provider whose results differ from the CPU's by more than MAX_DIFFERENCE is left out.
+    A provider whose results differ from the CPU's is left out.
     """
     available = ort.get_available_providers()
     found = [(name, device) for name, kind in PROVIDERS.items() if kind.full_name in available for device in kind.devices]
@@ -209,22 +222,16 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
         return (CPU,)
     reference = open_session(graph, CPU)
     feed = _trial_feed(reference, graph)
-    expected = reference.run(None, feed)
     times_s = {CPU: _fastest_run_s(reference, feed)}
     for name, device in found:
         provider = f"{name}:{device}" if device else name
         try:
             with _silent():
                 session = open_session(graph, provider)
-            close = _is_close(session.run(None, feed), expected)
-            run_s = _fastest_run_s(session, feed)
+            times_s[provider] = _fastest_run_s(session, feed)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
-            log.info("%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
-            continue
-        if not close:
-            log.warning("%s: the results of the execution provider %s are wrong, so it is not used", graph.name, provider)
-        else:
-            times_s[provider] = run_s
+            level = logging.WARNING if isinstance(exc, WrongProvider) else logging.INFO
+            log.log(level, "%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
     log.info("%s takes %s", graph.name, ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items()))
     faster = [provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * times_s[CPU]]
     return (*sorted(faster, key=times_s.__getitem__), CPU)
@@ -250,12 +257,16 @@ def _fastest_run_s(session: ort.InferenceSession, feed: dict[str, np.ndarray]) -
     return min(times_s)
 
 
-def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray]) -> bool:
-    """False also for NaN."""
-    return all(
-        np.abs(output.astype(np.float64) - wanted).max(initial=0) <= MAX_DIFFERENCE * np.abs(wanted.astype(np.float64)).max(initial=0)
-        for output, wanted in zip(outputs, expected, strict=True)
-    )
+def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, is_exact: bool) -> bool:
+    if is_exact:
+        return difference_of(outputs, expected).relative <= TOLERANCE
+    for output, wanted in zip(outputs, expected, strict=True):
+        difference = difference_of([output], [wanted])
+        if difference.absolute > ROUNDED_SHARE * np.abs(wanted.astype(np.float64)).max(initial=0):
+            return False
+        if wanted.dtype.kind == "f" and difference.relative > ROUNDED_TOLERANCE:
+            return False
+    return True
 
 
 @cache

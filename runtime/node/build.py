@@ -118,6 +118,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
         max_similarity=config.max_similarity,
+        allowance=config.allowance,
         batching=tier.batching,
         fixed_fractions=equipment.fixed_fractions,
         slowdowns_above=tuple(slowdowns[1:]),

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import split_address
@@ -62,6 +63,8 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
     max_similarity: Fraction = 1.0
     """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
+    allowance: Allowance = DEFAULT_ALLOWANCE
+    """Device only: the losses that its policies, its fallback and its hedges may cause."""
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""

@@ -20,6 +20,7 @@ from typing import IO
 
 import msgspec
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig, SystemFailure
@@ -276,6 +277,7 @@ def launch_nodes(
     controller: str = "",
     cost_model: str = "",
     max_similarity: float = 1.0,
+    allowance: Allowance = DEFAULT_ALLOWANCE,
     num_devices: int = 1,
     preload: bool | None = None,
     training: TrainingAccess | None = None,
@@ -286,7 +288,7 @@ def launch_nodes(
 
     Devices are distributed evenly over the edges. All use `controller`, and `cost_model` for their fallback. `preload` as in
     ModelSources. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
-    `max_similarity`: the privacy limit of the devices.
+    `max_similarity` and `allowance`: the devices' limits for privacy and for losses.
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
     `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
@@ -313,6 +315,7 @@ def launch_nodes(
             cost_model=cost_model,
             model_dirs=tuple(map(str, model_dirs)),
             max_similarity=max_similarity,
+            allowance=allowance,
             topology=topology,
             preload=preload,
             training=training or TrainingAccess(),

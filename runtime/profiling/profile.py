@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import segment_key
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
@@ -322,6 +323,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: measured."""
     has_cloud: bool = True
     """False for a system of device and edge.  Its simulated device never reaches a cloud."""
+    evidence: dict[str, Evidence] | None = None
+    """As in the manifest."""
 
     def slowed(self, factors: Factors) -> Profile:
         """The same with every computation on a tier, and its machine, slower by the tier's factor."""

@@ -114,6 +114,7 @@ def measure_profile(
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
         models=manifest.models,
+        evidence=manifest.evidence,
         variants=variants,
         result_bytes=result_bytes(manifest),
         uplink=_link_profile(links, 0),

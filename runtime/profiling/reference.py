@@ -74,6 +74,7 @@ def manifest_profile(manifest: Manifest) -> Profile:
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
         models=manifest.models,
+        evidence=manifest.evidence,
         variants={name: _variant_profile(manifest, name) for name in names},
         result_bytes=result_bytes(manifest),
         uplink=USUAL_LINK,

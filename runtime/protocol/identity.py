@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
@@ -38,6 +39,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     tenancy: TenancyConfig = ONE_TENANT
     max_similarity: float = 1.0
     """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""
+    allowance: Allowance = DEFAULT_ALLOWANCE
+    """Device only: the losses that its owner allows."""
     batching: BatchingConfig = NO_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
     """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches."""

@@ -16,7 +16,7 @@ REASONS: dict[Reason, str] = {
     "non_finite": "The queue price decided, because the policy failed, or its network gave a value that is not finite.",
     "unknown_model": "The policy is for another model or version. The queue price decided if `--cost-model` has that model.",
     "no_decision": "Neither the policy nor the queue price found a decision.",
-    "bad_decision": "The device could not carry out the decision, or it exceeded the privacy limit.",
+    "bad_decision": "The device could not carry out the decision, or it exceeded the limit for privacy or for changed answers.",
     "peer_lost": "The request was lost with a node above, and decided again.",
     "overdue": "The answer from above was overdue, and the device's own computation came first, or the request ended without an answer.",
     "refused": "The controller was asked, and refused to decide.",

@@ -27,6 +27,7 @@ from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simul
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.serving.controller.served import served_bundle
@@ -128,6 +129,11 @@ def make_policies(
 def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
     """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's catalogue."""
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
+    if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
+        raise InvalidDecision(
+            f"a bundle has decisions that the scenario does not allow, such as {min(each.label() for each in others)}; give the settings"
+            " of its training, such as --set workload.max_changed_answers=0.01"
+        )
     return all_decisions.restrict(trained.pop()) if len(trained) == 1 else build_catalogue(all_decisions)
 
 

@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.examples import load_exit_results
+from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
@@ -42,8 +43,6 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
 
     accuracy: tuple[float, ...]
     """Share of right answers of each exit, on the test split; empty without data."""
-    mean_score: tuple[float, ...]
-    """Mean score of the answers of each exit, on the test split (runtime/inference/quality.py)."""
     largest_difference: float | None
     """To the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
@@ -70,6 +69,7 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
     variants: dict[str, VariantReport]
+    lossy_choices: dict[str, Evidence]
     inputs: tuple[TensorType, ...]
     outputs: tuple[TensorType, ...]
     settings: list[Setting]
@@ -134,6 +134,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         models=manifest.models,
         answer=manifest.answer,
         variants=variants,
+        lossy_choices=manifest.evidence or {},
         inputs=manifest.own_inputs,
         outputs=manifest.own_outputs,
         settings=describe(manifest),
@@ -146,7 +147,6 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
     info = manifest.variants[variant]
     return VariantReport(
         accuracy=info.accuracy.get("test", ()),
-        mean_score=info.mean_score.get("test", ()),
         largest_difference=info.largest_difference,
         num_parameters=info.num_parameters,
         flops=info.flops,

@@ -18,6 +18,7 @@ from drlctl.envs.cost.speeds import TierSpeed, profile_at_speeds
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Profile
@@ -65,7 +66,7 @@ def typical_device(devices: Sequence[Sequence[Recorded]], version: str, fewest: 
     )
 
 
-def as_measured(reference: Profile, in_use: BundleManifest, requests: Sequence[Recorded]) -> Pair:
+def as_measured(reference: Profile, in_use: BundleManifest, requests: Sequence[Recorded], allowance: Allowance = DEFAULT_ALLOWANCE) -> Pair:
     """The system that one device's requests have met, with the name, the objective and the energy model of the policy in use.
 
     `requests` are from `typical_device`.  Raises InvalidConfig for measurements that no scenario can have.
@@ -78,7 +79,7 @@ def as_measured(reference: Profile, in_use: BundleManifest, requests: Sequence[R
         name=in_use.provenance.scenario,
         description=f"What {len(requests)} requests of {requests[-1].device} have met",
         topology=Topology(compute_power=given.compute_power, radio_power=given.radio_power),
-        workload=_workload(requests),
+        workload=replace(_workload(requests), max_changed_answers=allowance.share, allow_lossy=allowance.techniques),
         background=BackgroundConfig(variant=profile.full_variant),
         objective=given.objective,
     )

@@ -13,7 +13,7 @@ from drlctl.runtime.errors import MissingExtra, UnknownModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.building.measure import write_manifest
-from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress, between
@@ -95,7 +95,7 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     if not manifest.dataset:
         raise UnknownModel(f"{manifest.model!r} was not trained on pictures, so there are none to reconstruct")
     spec = spec or AttackSpec()
-    _, splits = examples_of(find_spec(manifest.model), spec.max_pictures)
+    _, splits = examples_of(find_spec(manifest.model), dict.fromkeys(SIZES, spec.max_pictures))
     own = splits["train"].array
     unseen = splits["test"].array
     privacy: Privacy = {}

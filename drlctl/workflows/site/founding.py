@@ -31,7 +31,6 @@ from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.serving.site.tokens import MAX_HOSTS, Token, encode_token
 from drlctl.system.monitor import until_stopped
 from drlctl.system.restarts import Restarter
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.site.joined_node import everywhere, node_config, scenario_of
 from drlctl.workflows.site.services import Unit
 
@@ -40,8 +39,8 @@ NODE_START_S = 600.0
 """Enough to load large models."""
 
 
-def first_release(folder: Path, models: Sequence[str], bundle: Path | None, progress: Progress) -> tuple[list[Path], Bundle] | None:
-    """The folders of the models, and the policy; None if the site has a release.  Raises InvalidInput."""
+def first_release(folder: Path, models: Sequence[str], bundle: Path | None, progress: Progress) -> tuple[list[Path], Bundle | None] | None:
+    """The folders of the models, and the owner's policy if there is one; None if the site has a release.  Raises InvalidInput."""
     releases = ReleaseFolder(folder)
     if number := releases.present():
         released = {one.model for one in releases.read(number).release.models}
@@ -55,7 +54,7 @@ def first_release(folder: Path, models: Sequence[str], bundle: Path | None, prog
     if not models:
         raise InvalidInput("a new site needs a model: give one of `drlctl models list`, such as `drlctl init digits-cnn`")
     model_dirs = [ensure_trained_model(name, progress) for name in models]
-    return model_dirs, trained or generalist_bundle(model_dirs[0])
+    return model_dirs, trained
 
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = (), settings: Sequence[str] = ()) -> None:

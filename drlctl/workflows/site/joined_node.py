@@ -13,6 +13,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.workload import ALLOWANCE_KEYS
+from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import locked
 from drlctl.runtime.host.logs import log_state
@@ -47,6 +49,7 @@ SETTINGS = (
     "topology.compute_power.",
     DIRECT_ROUTE,
     "workload.max_similarity",
+    *ALLOWANCE_KEYS,
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""
 NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("handover", "model_memory_bytes"))
@@ -58,7 +61,7 @@ def scenario_of(settings: Sequence[str]) -> Scenario:
     for setting in settings:
         if not setting.startswith(SETTINGS):
             raise InvalidConfig(f"a site's settings begin with {', '.join(SETTINGS)}; got {setting[:100]!r}")
-        if setting.startswith(NOT_IN_A_SITE):
+        if setting.startswith(NOT_IN_A_SITE) or (setting.startswith(ALLOWANCE_KEYS) and CODEC_SUFFIX in setting):
             raise InvalidConfig(f"a site cannot have {setting[:100]!r}; that needs nodes that you start with `drlctl node`")
     return load_scenario("local", settings=settings)
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import hardware_of
 from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidRelease, UnknownModel
@@ -17,9 +18,10 @@ from drlctl.runtime.models.build import find_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import manifest_profile, reference_profile
 from drlctl.serving.controller.recorder import Recorded, read_by_device
+from drlctl.serving.generalist import generalist_for
 from drlctl.serving.site.folder import measured_dir
-from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.workflows.generalist import PICTURE_CODECS
+from drlctl.serving.site.releases import ReleaseFolder, publish
+from drlctl.workflows.generalist import list_picture_codecs, read_site_scenario
 from drlctl.workflows.profiles.as_measured import FEWEST_REQUESTS, as_measured, typical_device
 
 MOST_REQUESTS = 10_000
@@ -64,9 +66,30 @@ def site_requests(site: Path, number: int = MOST_REQUESTS, fewest: int = FEWEST_
 def measured_site(site: Path, requests: Sequence[Recorded]) -> MeasuredSite:
     """The site as these requests have met it.  Raises InvalidRelease if it has no intact release, and what `as_measured` raises."""
     manifest, bundle = _in_use(site)
+    scenario = read_site_scenario(site)
+    reference = _build_reference(manifest, scenario)
+    pair = as_measured(reference, bundle.manifest, requests, scenario.workload.allowance)
+    return MeasuredSite(pair, bundle, reference, requests, _folder_of(manifest) is not None)
+
+
+def renew_policy(site: Path) -> str:
+    """Release the generalist with the choices that the site allows now, unless the policy is trained.  Returns a line for the owner.
+
+    Raises InvalidRelease and NotStored.
+    """
+    manifest, bundle = _in_use(site)
+    if bundle.manifest.provenance.timesteps:
+        return "the trained policy keeps those of its choices that are allowed; `drlctl train --site` trains one with further choices"
+    scenario = read_site_scenario(site)
+    release, _ = publish(site, [], generalist_for(_build_reference(manifest, scenario), scenario), "direct")
+    return f"release {release.number} has a policy with the choices that are allowed now"
+
+
+def _build_reference(manifest: Manifest, scenario: Scenario) -> Profile:
     model_dir = _folder_of(manifest)
-    reference = reference_profile(model_dir, PICTURE_CODECS) if model_dir is not None else manifest_profile(manifest)
-    return MeasuredSite(as_measured(reference, bundle.manifest, requests), bundle, reference, requests, model_dir is not None)
+    if model_dir is None:
+        return manifest_profile(manifest)
+    return reference_profile(model_dir, list_picture_codecs(scenario))
 
 
 def _in_use(site: Path) -> tuple[Manifest, Bundle]:

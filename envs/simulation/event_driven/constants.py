@@ -56,7 +56,13 @@ class SimulationConstants:
     def _set_nodes(self, scenario: Scenario) -> None:
         """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
         self.topology = msgspec.structs.replace(scenario.topology, decision_budget_s=sys.float_info.max)
-        device = NodeConfig(name="device", tier="device", topology=self.topology, max_similarity=scenario.workload.max_similarity)
+        device = NodeConfig(
+            name="device",
+            tier="device",
+            topology=self.topology,
+            max_similarity=scenario.workload.max_similarity,
+            allowance=scenario.workload.allowance,
+        )
         self.configs = node_configs(device, self.topology.num_devices)
 
     def worker_of(self, node: NodeConfig) -> Worker:

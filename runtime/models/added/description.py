@@ -59,11 +59,7 @@ def _pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
         yield "resize", "--resize", f"shorter side {max(pictures.resize, min(height, width))}, before the crop"
     elif pictures.fit != "stretch":
         yield "padding", "--padding", f"grey level {pictures.padding}"
-    yield (
-        "interpolation",
-        "--interpolation",
-        pictures.interpolation + ("; large JPEG files are decoded smaller" if pictures.averages else ""),
-    )
+    yield ("interpolation", "--interpolation", pictures.interpolation)
     if channels > 1:
         yield "colours", "--rgb, --bgr", pictures.colours
     if manifest.own_inputs and manifest.own_inputs[0].dtype == "uint8":

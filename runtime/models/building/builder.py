@@ -20,12 +20,15 @@ from drlctl.runtime.artifacts.manifest import Manifest, PictureInput
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
 from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, difference_of
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.quality import kind_of, stack_summaries
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, with_variants
-from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, TOLERANCE, Case, Tensors, difference_of
+from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.doubts import doubts
+from drlctl.runtime.models.building.evidence import write_evidence
 from drlctl.runtime.models.building.measure import measure, write_manifest
+from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.backbone import mark_as_one_answer
 from drlctl.runtime.models.graph.masks import RANDOM
@@ -46,6 +49,8 @@ NUM_COMPARED = 4
 """Number of examples that are compared with the untouched model at every cut."""
 MAX_DOUBLED_BYTES = 8 << 20
 """Limit for a further example, whose variable axes have twice the length."""
+EVIDENCE_SIZES = {"train": 1, "validation": 1, "test": 3000}
+"""Lossy choices are tested on at most so many examples."""
 
 
 class Exported(NamedTuple):
@@ -90,7 +95,19 @@ def write_model(
     write_manifest(manifest, directory)
     progress("measuring", 0.6)
     measure(directory, {name: splits[name] for name in SPLITS})
+    if spec.dataset is not None and not spec.is_shipped:
+        _test_lossy_choices(spec, manifest, splits, directory, progress)
     progress("done", 1.0)
+
+
+def _test_lossy_choices(spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], directory: Path, progress: Progress) -> None:
+    """An added model keeps too few examples for a bound of each class, so its data are read again."""
+    seen = calibration_inputs(splits["train"])
+    if len(manifest.exit_ends) > 1:
+        seen += splits["validation"].list_inputs()
+    if spec.is_untouched:
+        _, splits = examples_of(spec, EVIDENCE_SIZES)
+    write_evidence(directory, splits["test"], seen, progress)
 
 
 def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
@@ -123,6 +140,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         origins=spec.origins,
         warnings=spec.warnings,
         variants={},
+        lossy_choices=None if spec.is_shipped else {},
         dataset=spec.dataset or "",
         built_on=f"{platform.node()} ({platform.machine()})",
     )
@@ -196,6 +214,8 @@ def _with_kept_variants(
         forms = forms if spec.graph is None else {DENSE: Exported(graph.model, *onnx_file.graph_size(graph.model))}
         names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
         notes += spec.notes
+    if EXACT not in kept:
+        notes += (f"without {EXACT}, the answers of {min(kept)} count as the exact ones, although they may differ from your network's",)
     if spec.own_inputs and not spec.is_untouched:
         notes += ("it takes pictures, but not its module's own tensors, because drlctl has trained the module or a form of it",)
     written = {}

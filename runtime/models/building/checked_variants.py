@@ -14,9 +14,10 @@ import onnx
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.inference.deviation import Deviation, largest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.building.comparison import UNCUT, Case, Deviation, compare, largest
+from drlctl.runtime.models.building.comparison import UNCUT, Case, compare
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
 from drlctl.runtime.models.graph.staged_graph import StagedGraph

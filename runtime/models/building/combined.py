@@ -25,9 +25,10 @@ from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.building.evidence import write_evidence
 from drlctl.runtime.models.building.measure import measure, write_manifest
 from drlctl.runtime.models.building.variant_files import passing, write_graph
-from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 MAX_MODELS = 4
@@ -62,17 +63,19 @@ def write_task(name: str, folders: Sequence[Path], spec: ModelSpec | None, max_a
         own_inputs=() if last.pictures else last.own_inputs,
         notes=(f"all models were measured on the same {counts} examples, and get each input as it is prepared for {last.model}",),
         variants={variant: _write_variant(folders, models, variant, directory) for variant in names},
+        lossy_choices={},
         dataset=last.dataset,
         built_on=last.built_on,
     )
     write_manifest(manifest, directory)
     measure(directory, examples, max_accuracy_loss)
+    write_evidence(directory, examples["test"], examples["validation"].list_inputs())
 
 
 def _examples(folder: Path, spec: ModelSpec | None) -> dict[str, Examples]:
     """An added model keeps few examples, on which two models hardly differ by more than chance.  So its data are read again."""
     if spec is not None and spec.is_untouched and spec.has_labels and Path(spec.dataset or "").is_dir():
-        _, parts = examples_of(spec, MAX_SAMPLE)
+        _, parts = examples_of(spec, dict.fromkeys(SIZES, MAX_SAMPLE))
         return {split: parts[split] for split in SPLITS}
     return {split: load_sample(folder, split) for split in SPLITS}
 

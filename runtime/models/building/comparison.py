@@ -6,18 +6,13 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-import numpy as np
-
+from drlctl.runtime.inference.deviation import TOLERANCE, Deviation, Tensors, difference_of, largest
 from drlctl.runtime.inference.engine import Engine
 
-TOLERANCE = 1e-3
-"""Largest relative difference of a faithful output.  Sums of float32 in another order differ by about 1e-6 to 1e-4."""
 HALF_TOLERANCE = 5e-2
-"""The same for float16, which has three digits.  ONNX Runtime computes in float32 between the operators, but not across a cut."""
+"""TOLERANCE for float16, which has three digits.  ONNX Runtime computes in float32 between the operators, but not across a cut."""
 UNCUT = 0
 """Stands for the whole model on one node, in place of the number of a cut."""
-
-Tensors = Sequence[np.ndarray]
 
 
 class Case(NamedTuple):
@@ -34,16 +29,6 @@ class Case(NamedTuple):
         return {num_exits - 1: self.outputs}
 
 
-class Deviation(NamedTuple):
-    """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
-
-    relative: float = 0.0
-    """Divided by the expected magnitude plus the mean magnitude of its tensor.  Infinite if integers differ."""
-    absolute: float = 0.0
-    error: str = ""
-    """Why there is no answer."""
-
-
 def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Deviation]:
     """Cut, or UNCUT -> the largest difference of the answers that pass it.  The first case also passes every pair of cuts."""
     found: dict[int, list[Deviation]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
@@ -52,30 +37,6 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
             for cut, difference in _routes(engine, variant, case.inputs, exit, expected, with_pairs=number == 0):
                 found[cut].append(difference)
     return {cut: largest(differences) for cut, differences in found.items()}
-
-
-def largest(differences: Sequence[Deviation]) -> Deviation:
-    """The largest relative and absolute difference, and an error if there is one."""
-    return Deviation(*map(max, zip(Deviation(), *differences, strict=True)))
-
-
-def difference_of(found: Tensors, expected: Tensors) -> Deviation:
-    """The largest differences between two answers.  NaN and infinity must be at the same places."""
-    if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
-        return Deviation(math.inf, math.inf)
-    return largest([_difference(one, other) for one, other in zip(found, expected, strict=True)])
-
-
-def _difference(found: np.ndarray, expected: np.ndarray) -> Deviation:
-    if np.array_equal(found, expected, equal_nan=found.dtype.kind == "f"):
-        return Deviation()
-    finite = np.isfinite(expected)
-    if not (np.isfinite(found[finite]).all() and np.array_equal(found[~finite], expected[~finite], equal_nan=True)):
-        return Deviation(math.inf, math.inf, "NaN or infinity is at other places")
-    values = expected[finite].astype(np.float64)
-    errors = np.abs(found[finite] - values)
-    scales = np.abs(values) + np.abs(values).mean() + np.finfo(np.float32).eps
-    return Deviation(float((errors / scales).max()) if found.dtype.kind == "f" else math.inf, float(errors.max()))
 
 
 def _routes(

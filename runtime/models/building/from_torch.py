@@ -11,10 +11,10 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
-from drlctl.runtime.models.building.comparison import Tensors
 from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
-from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.export import export_graph, in_pytorch
 from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_features
@@ -100,7 +100,7 @@ def check_buildable(spec: ModelSpec) -> None:
             )
     if not spec.is_trained_here:
         return
-    classes, splits = examples_of(spec, NUM_TRIAL_IMAGES)
+    classes, splits = examples_of(spec, dict.fromkeys(SIZES, NUM_TRIAL_IMAGES))
     inputs = splits["train"].inputs(0)
     with one_thread():
         network = untrained_network(spec, len(spec.fitted_classes or classes), inputs)

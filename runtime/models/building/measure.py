@@ -7,7 +7,6 @@ import timeit
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -38,20 +37,12 @@ MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
 
-class VariantQuality(NamedTuple):
-    """The quality of one variant's answers."""
-
-    results: ExitResults
-    mean_scores: tuple[float, ...]
-    """Of each exit, 0..1."""
-
-
-def evaluate(engine: Engine, examples: Examples) -> dict[str, VariantQuality]:
+def evaluate(engine: Engine, examples: Examples) -> dict[str, ExitResults]:
     """Variant -> quality of each exit's answers to labelled examples."""
     return {variant: _evaluate_variant(engine, variant, examples) for variant in engine.manifest.variants}
 
 
-def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> VariantQuality:
+def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitResults:
     """Only logits of classes have an entropy; for other answers it is 0."""
     ends = engine.manifest.exit_ends
     kind = kind_of(engine.manifest)
@@ -68,14 +59,14 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> Varia
 
     map_in_threads(answer_example, range(len(examples.labels)))
     right = (scores >= kind.right_from).astype(np.uint8)
-    return VariantQuality(ExitResults(correct=right, entropies=entropies), tuple(scores.mean(axis=1).tolist()))
+    return ExitResults(correct=right, entropies=entropies)
 
 
 def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: float = MAX_EARLY_EXIT_LOSS) -> None:
     """Add measured times, accuracies and exit thresholds to the directory's manifest, and save the examples."""
     engine = Engine(directory)
     found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
-    save_examples(directory, examples, {split: {name: each.results for name, each in found.get(split, {}).items()} for split in examples})
+    save_examples(directory, examples, {split: found.get(split, {}) for split in examples})
     references = _reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
@@ -85,11 +76,10 @@ def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: f
             parameters=_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
             head_reference_s=references[name][1],
-            accuracy={split: tuple(each[name].results.correct.mean(axis=1).tolist()) for split, each in found.items()},
-            mean_score={split: each[name].mean_scores for split, each in found.items()},
+            accuracy={split: tuple(each[name].correct.mean(axis=1).tolist()) for split, each in found.items()},
         )
         if has_entropies:
-            measured = _calibrated(measured, engine.manifest, found[SPLITS[0]][name].results, max_accuracy_loss)
+            measured = _calibrated(measured, engine.manifest, found[SPLITS[0]][name], max_accuracy_loss)
         variants[name] = measured
     pictures = _timed_decoding(engine.manifest, examples[SPLITS[0]])
     write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)

@@ -41,10 +41,10 @@ MAX_RANDOM_BYTES = 16 << 20
 """Limit for the random inputs of a part, if they are more than MIN_RANDOM_EXAMPLES."""
 
 
-def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
+def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """Classes, and the examples of "train", "validation" and "test", prepared as specified.  Without labels, the labels are -1.
 
-    `most`: read at most so many files for each part.  Other data are always read as a whole, which takes little time.
+    `most`: the largest number of examples of each part, in place of SIZES.  A training gets all examples, unless they are files.
     Raises InvalidDataset if the data cannot be read, have changed since the specification was made, or have other classes.
     """
     if spec.dataset is None:
@@ -55,11 +55,11 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
         dataset = load_dataset(spec.dataset, spec.fit.seed)
         return dataset.classes, dataset.splits
     if is_array_file(spec.dataset):
-        return _sample_arrays(spec, Path(spec.dataset))
+        return _sample_arrays(spec, Path(spec.dataset), most or SIZES)
     is_sound = spec.sampling_rate_hz > 0
     if spec.labels == "data" and not is_sound and (spec.dataset in BUILT_IN or detect(Path(spec.dataset)) != "folder"):
         dataset = load_dataset(spec.dataset)
-        sizes = SIZES | ({"train": None} if spec.is_trained_here else {})
+        sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
         return dataset.classes, {part: _first(dataset.splits[part], size, spec) for part, size in sizes.items()}
     if spec.labels == "data":
         classes, parts = folder.list_pictures(Path(spec.dataset), find_sounds if is_sound else find_pictures)
@@ -71,7 +71,7 @@ def examples_of(spec: ModelSpec, most: int | None = None) -> tuple[tuple[str, ..
         classes = ()
         parts = {"test": [(file, NO_LABEL) for file in files]}
     total = sum(map(len, parts.values()))
-    limits = {part: most or (SHARES[part] * total if spec.is_trained_here else size) for part, size in SIZES.items()}
+    limits = most or {part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()}
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
     chosen = {part: pictures if part == "train" else pictures[:MAX_HELD] for part, pictures in chosen.items()}
     return spec.classes or classes, {
@@ -91,14 +91,14 @@ def _without_data(spec: ModelSpec) -> dict[str, Examples]:
     return {part: draw_examples(spec.inputs.values(), num, rng) for part in PARTS}
 
 
-def _sample_arrays(spec: ModelSpec, path: Path) -> tuple[tuple[str, ...], dict[str, Examples]]:
+def _sample_arrays(spec: ModelSpec, path: Path, sizes: dict[str, int]) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """Classes, which are empty if neither the file nor the specification names them, and examples of each part."""
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
     first, *further = by_example(found, spec.own_inputs, path)
     labels = np.full(len(first), NO_LABEL, dtype=np.int64) if found.labels is None or spec.labels == "network" else found.labels
-    chosen = _choose({"train": list(range(len(first)))}, SIZES, np.random.default_rng(spec.fit.seed))
+    chosen = _choose({"train": list(range(len(first)))}, sizes, np.random.default_rng(spec.fit.seed))
     every = Examples(images=first, labels=labels, further=tuple(further))
     return spec.classes or found.classes, {part: every.rows(np.array(rows)) for part, rows in chosen.items()}
 

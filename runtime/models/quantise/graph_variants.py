@@ -14,7 +14,6 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import Inputs, trial_session
-from drlctl.runtime.models.quantise.cut_tensors import quantise_cut_tensors
 from drlctl.runtime.models.quantise.quantisation import quantise
 
 # ----------------------------------------------------------------
@@ -89,7 +88,7 @@ def fp32(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     """Quantise the graph to uint8 activations and int8 weights.
 
-    Cuts have the quantised tensors, which have a quarter of the bytes.  Errors as for `quantise`.
+    A cut between quantised operators has their integers, a quarter of the bytes.  Other cuts keep their floats.  Errors as for `quantise`.
     """
     quantised = quantise(graph.model, calibration)
     renamed = _stored_as_integers(quantised.graph)
@@ -97,8 +96,6 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     for node in reversed(graph.model.graph.node):
         if node.op_type in ACTIVATIONS and node.input[0] not in existing:  # the quantiser made it a part of the operator before it
             renamed[node.input[0]] = renamed.get(node.output[0], node.output[0])
-    left = {name for cut in graph.cuts[1:] for name in cut} - set(renamed)
-    renamed |= quantise_cut_tensors(quantised.graph, graph.model, sorted(left), calibration)
     cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
     return graph.with_model(quantised, cuts)
 

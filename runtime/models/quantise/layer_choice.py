@@ -46,8 +46,9 @@ class Activation(NamedTuple):
 
 
 def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation]) -> list[onnx.NodeProto]:
-    """The convolutions that are quantised, and the operators between them, in the order of the graph.  The first one stays in float.
+    """The convolutions that are quantised, and the operators between them, in the order of the graph.
 
+    The first one stays in float.  So do those that compute outputs, because a confidence could never exceed the largest in the sample.
     `activations`: of the inputs and outputs of all convolutions.
     """
     weights = {tensor.name: tensor for tensor in graph.initializer}
@@ -57,7 +58,8 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
         for node in convolutions[1:]
         if node.input[1] in weights and input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations) > LARGEST_ERROR
     ]
-    in_float = {node.output[0] for node in (convolutions[0], *sensitive)} | _convolutions_before(graph, sensitive)
+    in_float = {node.output[0] for node in (convolutions[0], *sensitive)}
+    in_float |= _convolutions_before(graph, {node.input[0] for node in sensitive} | {value.name for value in graph.output})
     chosen = _with_following(graph, {node.output[0] for node in convolutions} - in_float)
     shapes = shapes_of(graph)
     kept = {node.output[0] for group in _connected(chosen) if _gains_time(graph, group, shapes) for node in group}
@@ -72,20 +74,19 @@ def input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[s
     return math.sqrt(noise / variance) if variance > 0 else 0.0
 
 
-def _convolutions_before(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
-    """Outputs of the convolutions from which the inputs of the nodes are computed, without others in between.
+def _convolutions_before(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
+    """Outputs of the convolutions from which the wanted tensors are computed, without another layer in between.
 
-    They would round their outputs, which is as bad for the nodes as rounded inputs.
+    They would round their outputs, which is as bad as rounding these tensors.
     """
-    wanted = {node.input[0] for node in nodes}
     found = set[str]()
     for node in reversed(graph.node):
         if wanted.isdisjoint(node.output):
             continue
         if node.op_type == "Conv":
             found.add(node.output[0])
-        else:
-            wanted.update(node.input)
+        elif node.op_type not in ("Gemm", "MatMul"):
+            wanted = wanted | set(node.input)
     return found
 
 

@@ -136,6 +136,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Whether nodes run a user's network as it is, with its own inputs."""
         return bool(self.own_inputs) and not self.is_trained_here
 
+    @property
+    def is_shipped(self) -> bool:
+        """Whether the model comes with drlctl: it has neither a user's network nor a user's data, or it is the recipe `grocery`."""
+        if self.own_inputs or self.code_sha256:
+            return False
+        return self.data_sha256 is None or self.name == "grocery"
+
     def __post_init__(self) -> None:
         if NAME_PATTERN.fullmatch(self.name) is None:
             raise InvalidConfig(

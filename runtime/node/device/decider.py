@@ -210,6 +210,9 @@ class Decider:
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
+        if not self._node.identity.allowance.allows(request.task.hosted.manifest, decision):
+            self._node.counters["loss_not_allowed"] += 1
+            return False
         return True
 
     def _awaiting(self, request_id: int) -> DeviceRequest | None:

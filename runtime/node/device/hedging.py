@@ -17,6 +17,7 @@ import copy
 import math
 from collections.abc import Mapping, Sequence
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -38,13 +39,13 @@ def device_only(manifest: Manifest) -> Decision:
     return _on_device(manifest, manifest.full_variant, manifest.largest_segment("device")[2])
 
 
-def backup_decisions(manifest: Manifest) -> tuple[Decision, ...]:
-    """Variants and exits on the device, from the most accurate to the fastest. Without measured accuracies it is only `device_only`."""
+def backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:
+    """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies it is `device_only`."""
     accuracies = {
         _on_device(manifest, name, exit): accuracy
         for name, info in sorted(manifest.variants.items())
         for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
-        if exit <= device_only(manifest).exit
+        if exit <= device_only(manifest).exit and allowance.allows(manifest, _on_device(manifest, name, exit))
     }
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     backups: list[Decision] = []
@@ -98,7 +99,7 @@ class Hedging:
 
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
         if hosted.key not in self._backups:
-            self._backups[hosted.key] = backup_decisions(hosted.manifest)
+            self._backups[hosted.key] = backup_decisions(hosted.manifest, self._node.identity.allowance)
         return self._backups[hosted.key]
 
     def _times_s(self, hosted: HostedModel) -> list[float]:

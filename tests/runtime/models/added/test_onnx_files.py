@@ -14,8 +14,8 @@ from onnxruntime.transformers.float16 import convert_float_to_float16
 
 from drlctl.runtime.artifacts.tensor_types import to_message, to_texts
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.inference.deviation import difference_of
 from drlctl.runtime.inference.engine import random_inputs
-from drlctl.runtime.models.building.comparison import difference_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import graph_variants

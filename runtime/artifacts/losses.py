@@ -1,0 +1,112 @@
+"""Lossy choices: the evidence of how many answers each one changes, and the owner's allowance for them.
+
+A decision is exact if it runs the full variant to the last exit, and sends its tensors without loss.  Its cuts do not matter.
+Every other decision is a lossy choice, which combines up to three techniques: a variant, an exit and a codec.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages.common import Fraction
+from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
+
+EXITS = "exits"
+"""The name of the technique that answers before the last exit."""
+CODEC_SUFFIX = "-codec"
+"""Tells the codecs `int8` and `fp16` for tensors from the variants of these names."""
+PICTURE_CODECS = ("jpeg75", "webp30")
+"""The codecs for pictures that a build tests, and that the generalist can choose."""
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """The answers of one lossy choice, compared with the exact ones (runtime/models/building/evidence.py)."""
+
+    techniques: tuple[str, ...]
+    """The names with which an owner allows the choice."""
+    num_examples: int
+    num_changed: int
+    bound: Fraction
+    """With 95 % confidence, no class has a larger share of changed answers.  1 without enough evidence."""
+    worst_class: str
+    """The class that sets the bound, with its counts."""
+    lack: str
+    """Why there is not enough evidence; empty if there is."""
+    saved_time: float
+    """Share of the reference time."""
+    saved_traffic: float
+    """Share of the bytes that the codec encodes."""
+
+
+class JudgedModel(Protocol):
+    """What a manifest and a profile both know about a model."""
+
+    @property
+    def full_variant(self) -> str:
+        """The exact variant."""
+
+    @property
+    def exit_ends(self) -> tuple[int, ...]:
+        """Number of stages before each exit."""
+
+    @property
+    def models(self) -> tuple[str, ...]:
+        """Of a task: the model of each exit."""
+
+    @property
+    def evidence(self) -> dict[str, Evidence] | None:
+        """By `name_choice`.  None for a model that comes with drlctl, and for a table."""
+
+
+class Allowance(msgspec.Struct, frozen=True):
+    """The losses that an owner allows: a scenario's `workload.max_changed_answers` and `workload.allow_lossy`."""
+
+    share: Fraction | None = None
+    techniques: tuple[str, ...] = ()
+
+    def allows(self, model: JudgedModel, decision: Decision) -> bool:
+        """Whether a policy, a fallback or a hedge may take the decision.
+
+        An owner who combines models into a task has thereby named its exits, which are the smaller models.
+        """
+        evidence = model.evidence
+        if self.share == 1 or (evidence is None and self == DEFAULT_ALLOWANCE):
+            return True
+        used = find_techniques(model, decision)
+        if all(name in self.techniques or (name == EXITS and model.models) for name in used):
+            return True
+        found = (evidence or {}).get(name_choice(used))
+        return found is not None and found.bound <= (self.share or 0)
+
+
+DEFAULT_ALLOWANCE = Allowance()
+
+
+def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
+    """The name of each lossy technique in a decision -> the form in which the decision uses it.  Empty for an exact decision."""
+    used = {}
+    if decision.variant != model.full_variant:
+        used[decision.variant] = decision.variant
+    if decision.early_exit:
+        used[EXITS] = f"exits 0-{decision.exit}"
+    elif decision.exit < len(model.exit_ends) - 1:
+        used[EXITS] = f"exit {decision.exit}"
+    if not is_lossless(decision.codec):
+        name = name_codec(decision.codec)
+        used[name] = name
+    return used
+
+
+def name_codec(codec: str) -> str:
+    """The technique of a lossy codec: `webp30` for itself, and `int8-codec` for `int8+zstd`."""
+    if is_for_pictures(codec):
+        return codec
+    return codec.partition("+")[0] + CODEC_SUFFIX
+
+
+def name_choice(techniques: dict[str, str]) -> str:
+    """The name of a lossy choice, such as "int8, exit 0", from the result of `find_techniques`."""
+    return ", ".join(techniques.values())

@@ -1,0 +1,64 @@
+"""The difference between two computations of the same tensors, in which small values count beside large ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+TOLERANCE = 1e-3
+"""Largest relative difference of a faithful output.  Sums of float32 in another order differ by about 1e-6 to 1e-4."""
+SMALLEST_SCALE = 0.1
+"""Of a value near 0, which has the rounding errors of the larger values that it was computed from.  See `_find_scales`."""
+
+Tensors = Sequence[np.ndarray]
+
+
+class Deviation(NamedTuple):
+    """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
+
+    relative: float = 0.0
+    """Divided by the expected magnitude plus that of its neighbours.  Infinite if integers differ."""
+    absolute: float = 0.0
+    error: str = ""
+    """Why there is no answer."""
+
+
+def largest(differences: Sequence[Deviation]) -> Deviation:
+    """The largest relative and absolute difference, and an error if there is one."""
+    return Deviation(*map(max, zip(Deviation(), *differences, strict=True)))
+
+
+def difference_of(found: Tensors, expected: Tensors) -> Deviation:
+    """The largest differences between two answers.  NaN and infinity must be at the same places."""
+    if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
+        return Deviation(math.inf, math.inf)
+    return largest([_difference(one, other) for one, other in zip(found, expected, strict=True)])
+
+
+def _difference(found: np.ndarray, expected: np.ndarray) -> Deviation:
+    if np.array_equal(found, expected, equal_nan=found.dtype.kind == "f"):
+        return Deviation()
+    if found.dtype == object:  # texts
+        return Deviation(math.inf, math.inf)
+    finite = np.isfinite(expected)
+    if not (np.isfinite(found[finite]).all() and np.array_equal(found[~finite], expected[~finite], equal_nan=True)):
+        return Deviation(math.inf, math.inf, "NaN or infinity is at other places")
+    values = np.where(finite, expected, 0).astype(np.float64)
+    errors = np.abs(np.where(finite, found, 0) - values)
+    scales = np.abs(values) + _find_scales(np.abs(values))
+    return Deviation(float((errors / scales).max()) if found.dtype.kind == "f" else math.inf, float(errors.max()))
+
+
+def _find_scales(magnitudes: np.ndarray) -> np.ndarray:
+    """For each value, the smallest mean magnitude of a channel, row or column that contains it.
+
+    So a detector's confidences are compared with confidences, and not with the positions in pixels beside them.
+    """
+    scales = mean = magnitudes.mean()
+    for axis in range(magnitudes.ndim):
+        others = tuple(other for other in range(magnitudes.ndim) if other != axis)
+        scales = np.minimum(scales, magnitudes.mean(axis=others, keepdims=True))
+    return np.asarray(np.maximum(scales, SMALLEST_SCALE * min(mean, 1.0)) + np.finfo(np.float32).eps)

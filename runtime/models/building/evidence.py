@@ -1,0 +1,271 @@
+"""The test of a model's lossy choices: how many decoded answers does each one change, in the class that it harms most?
+
+Only examples on which the test can fail count.  These do not:
+
+    examples that a calibration has seen, and copies of them or of each other
+    frames without objects, unless the choice invents one
+    for answers without classes, examples that have the same answer as one of the calibration
+
+Each class gets a bound of its own, because the requests may have other classes more often than the sample.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+from scipy.special import betaincinv
+
+from drlctl.runtime.artifacts.examples import Examples, sample_indices
+from drlctl.runtime.artifacts.losses import PICTURE_CODECS, Evidence, find_techniques, name_choice
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import TENSORS
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.deviation import Tensors, difference_of
+from drlctl.runtime.inference.early_exit import normalised_entropy
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.inference.thumbnails import block_means
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.models.building.measure import write_manifest
+from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
+from drlctl.runtime.transport.frames import num_bytes
+
+CONFIDENCE = 0.95
+MIN_PER_CLASS = 10
+"""Fewer examples of a class are not enough evidence.  Ten unchanged answers give a bound of 26 %, and 299 one of 1 %."""
+NUM_WITHOUT_BOUND = 30
+"""If there is not enough evidence, only so many examples are tested, for a first impression."""
+TENSOR_CODECS = ("fp16", "int8")
+"""They are tested on the full model, at all cuts at once.  A request passes at most two."""
+COPY_DISTANCE = 0.05
+"""Inputs with a smaller Canberra distance per value are copies, if their answers have the same classes."""
+SKETCH_SIDE = 16
+SKETCH_VALUES = 1024
+"""Copies are found with thumbnails of this side, and with so many values of other inputs."""
+
+
+class _Example(NamedTuple):
+    """What decides whether an example counts."""
+
+    sketch: np.ndarray
+    summary: np.ndarray
+    """Of the exact answer."""
+    classes: frozenset[int]
+
+
+class _Trial(NamedTuple):
+    """The result of one choice on one example."""
+
+    is_changed: bool
+    classes: frozenset[int]
+    """Those for which it counts."""
+    saved_time: float = 0.0
+    saved_traffic: float = 0.0
+
+
+def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors], progress: Progress = silent) -> None:
+    """Test each lossy choice of a measured model, and add the results to its manifest.
+
+    `seen`: the inputs on which variants and exits were calibrated.
+    """
+    engine = Engine(directory)
+    manifest = engine.manifest
+    choices = list(_list_choices(manifest))
+    if not choices:
+        return
+    progress("choosing examples for the test of lossy choices", 0.7)
+    distinct = _choose_distinct(engine, examples, seen)
+    lack = _describe_lack(manifest, Counter(itertools.chain(*distinct.values())))
+    chosen = list(distinct)
+    if lack:
+        chosen = chosen[:NUM_WITHOUT_BOUND]
+    progress(f"testing {len(choices)} lossy choices on {len(chosen)} examples", 0.8)
+    trials = map_in_threads(partial(_try_choices, engine, choices, examples), chosen or [0])
+    evidence = {}
+    for choice, results in zip(choices, zip(*trials, strict=True), strict=True):
+        counted = [trial for trial in results if trial.classes and chosen]
+        bound, worst_class = (1.0, "") if lack else _bound_worst_class(manifest, counted)
+        techniques = find_techniques(manifest, choice)
+        evidence[name_choice(techniques)] = Evidence(
+            techniques=tuple(techniques),
+            num_examples=len(counted),
+            num_changed=sum(trial.is_changed for trial in counted),
+            bound=bound,
+            worst_class=worst_class,
+            lack=lack,
+            saved_time=float(np.median([trial.saved_time for trial in results])),
+            saved_traffic=float(np.median([trial.saved_traffic for trial in results])),
+        )
+    write_manifest(replace(manifest, lossy_choices=evidence), directory)
+
+
+def bound_share(num_changed: int, num_examples: int) -> float:
+    """The upper confidence bound of a share, rounded up to 0.1 %.  Source: Clopper and Pearson, Biometrika 26(4), 1934."""
+    if num_changed == num_examples:
+        return 1.0
+    return math.ceil(1000 * float(betaincinv(num_changed + 1, num_examples - num_changed, CONFIDENCE))) / 1000
+
+
+def _bound_worst_class(manifest: Manifest, trials: Sequence[_Trial]) -> tuple[float, str]:
+    """The largest bound of a class, and its counts.
+
+    It needs no correction for the number of classes, because it is too low only if that of the truly worst class is.
+    """
+    totals = Counter(number for trial in trials for number in trial.classes)
+    changed = Counter(number for trial in trials if trial.is_changed for number in trial.classes)
+    bound, worst = max((bound_share(changed[number], total), number) for number, total in totals.items())
+    return bound, f"{_name_classes(manifest).get(worst, worst)}: {changed[worst]} of {totals[worst]}"
+
+
+def _name_classes(manifest: Manifest) -> dict[int, str]:
+    """Answers without classes all count as class 0."""
+    if kind_of(manifest).find_classes is None:
+        return {0: "all"}
+    return dict(enumerate(manifest.classes))
+
+
+def _find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
+    find = kind_of(manifest).find_classes
+    if find is None:
+        return frozenset([0])
+    return frozenset(map(int, find(summary)))
+
+
+def _describe_lack(manifest: Manifest, counts: Counter[int]) -> str:
+    """Why examples with these classes are not enough evidence; empty if they are."""
+    names = _name_classes(manifest)
+    rare = [name for number, name in names.items() if counts[number] < MIN_PER_CLASS]
+    if counts.total() < MIN_PER_CLASS:
+        return f"fewer than {MIN_PER_CLASS} examples count; copies, empty answers and the examples of the calibration do not"
+    if not names:
+        return "the model's classes are unknown, so the sample may lack some; name them with --classes"
+    if rare:
+        return f"{len(rare)} of {len(names)} classes have fewer than {MIN_PER_CLASS} different examples, such as {rare[0]!r}"
+    return ""
+
+
+# ---------------------------------------------------------------- examples that count
+
+
+def _choose_distinct(engine: Engine, examples: Examples, seen: Sequence[Tensors]) -> dict[int, frozenset[int]]:
+    """Index of each example that is no copy -> the classes of its exact answer."""
+    kind = kind_of(engine.manifest)
+    known = map_in_threads(partial(_inspect, engine), seen)
+    sketches = defaultdict(list)
+    for example in known:
+        sketches[example.classes].append(example.sketch)
+    distinct = {}
+    inspected = map_in_threads(lambda index: _inspect(engine, examples.inputs(index)), range(len(examples.labels)))
+    for index, example in enumerate(inspected):
+        if _is_copy(example.sketch, sketches[example.classes]):
+            continue
+        if kind.find_classes is None and any(kind.compare(example.summary, other.summary) >= kind.right_from for other in known):
+            continue
+        sketches[example.classes].append(example.sketch)
+        distinct[index] = example.classes
+    return distinct
+
+
+def _inspect(engine: Engine, inputs: Tensors) -> _Example:
+    """The sketch of a picture does not depend on its brightness."""
+    if engine.manifest.pictures is not None:
+        values = block_means(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + 1
+        values /= values.mean()
+    else:
+        values = np.nan_to_num(np.concatenate(inputs, axis=None, dtype=np.float64), posinf=0.0, neginf=0.0)
+    summary = kind_of(engine.manifest).summarise(_answer_exactly(engine, inputs))
+    return _Example(values[sample_indices(values.size, SKETCH_VALUES)], summary, _find_classes(engine.manifest, summary))
+
+
+def _is_copy(sketch: np.ndarray, sketches: Sequence[np.ndarray]) -> bool:
+    """Values that are 0 in both inputs, such as padding, are left out.  Source: Lance and Williams, Computer Journal 9(1), 1966."""
+    others = np.reshape(sketches, (len(sketches), sketch.size))
+    sums = np.abs(others) + np.abs(sketch)
+    distances = np.abs(others - sketch) / np.where(sums > 0, sums, 1)
+    return bool(np.any(distances.sum(axis=1) <= COPY_DISTANCE * np.count_nonzero(sums, axis=1)))
+
+
+# ---------------------------------------------------------------- the answers of the choices
+
+
+def _list_choices(manifest: Manifest) -> Iterator[Decision]:
+    """A decision for each lossy choice that is tested.  Codecs are tested only with the last exit."""
+    last = len(manifest.exit_ends) - 1
+    for variant, info in manifest.variants.items():
+        choose = partial(Decision, model=manifest.model, variant=variant, cuts=(0, 0), exit=last)
+        if variant != manifest.full_variant:
+            yield choose()
+        elif manifest.num_stages > 1 and not manifest.models:
+            yield from (choose(codec=codec) for codec in TENSOR_CODECS)
+        if manifest.pictures is not None:
+            yield from (choose(codec=codec) for codec in PICTURE_CODECS)
+        if manifest.models and variant == manifest.full_variant:
+            continue  # the owner has chosen the models of a task
+        yield from (choose(exit=exit) for exit in range(last))
+        if info.exit_thresholds:
+            yield choose(early_exit=True)
+
+
+def _answer_exactly(engine: Engine, inputs: Tensors) -> Tensors:
+    return engine.run(engine.manifest.full_variant, *engine.manifest.largest_segment("edge"), inputs)
+
+
+def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples, index: int) -> list[_Trial]:
+    """A choice that fails on an example has changed its answer."""
+    manifest = engine.manifest
+    kind = kind_of(manifest)
+    inputs = examples.inputs(index)
+    exact = _answer_exactly(engine, inputs)
+    expected = kind.summarise(exact)
+    classes = _find_classes(manifest, expected)
+    trials = []
+    for choice in choices:
+        try:
+            cut, tensors, sent_share = _apply_codec(engine, choice, inputs, examples.sent(index)[0].nbytes)
+            exit, outputs = _run_to_exit(engine, choice, cut, tensors)
+        except InvalidInput:
+            trials.append(_Trial(True, classes))
+            continue
+        found = kind.summarise(outputs)
+        score = kind.compare(found, expected)
+        if manifest.answer == TENSORS:  # a summary has only some of the values
+            score = min(score, 1 - difference_of(outputs, exact).relative)
+        time_s = manifest.reference_s(choice.variant, 0, manifest.exit_ends[exit], exit)
+        counts_for = classes or _find_classes(manifest, found)
+        trials.append(_Trial(score < kind.right_from, counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
+    return trials
+
+
+def _apply_codec(engine: Engine, choice: Decision, tensors: Tensors, file_bytes: int) -> tuple[int, Tensors, float]:
+    """The last cut that the codec encodes, the decoded tensors there, and the share of their bytes that is sent."""
+    if choice.codec == IDENTITY:
+        return 0, tensors, 1.0
+    payload = pack(tensors, choice.codec)
+    if choice.codec in PICTURE_CODECS:
+        return 0, unpack(payload).tensors, num_bytes(payload.frames) / file_bytes
+    last = engine.manifest.num_stages - 1
+    for cut in range(last):
+        tensors = engine.run(choice.variant, cut, cut + 1, None, unpack(payload).tensors)
+        payload = pack(tensors, choice.codec)
+    return last, unpack(payload).tensors, num_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in tensors))
+
+
+def _run_to_exit(engine: Engine, choice: Decision, cut: int, tensors: Tensors) -> tuple[int, Tensors]:
+    """The exit that answers, and its outputs."""
+    manifest = engine.manifest
+    if choice.early_exit:
+        for exit, threshold in enumerate(manifest.variants[choice.variant].exit_thresholds):
+            outputs = engine.run(choice.variant, cut, manifest.exit_ends[exit], exit, tensors)
+            if normalised_entropy(manifest.reading.logits(outputs[0].reshape(-1))) < threshold:
+                return exit, outputs
+    return choice.exit, engine.run(choice.variant, cut, manifest.end(choice), choice.exit, tensors)
