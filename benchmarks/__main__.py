@@ -15,7 +15,7 @@ from drlctl.runtime.host.keep_awake import NOTICE, kept_awake
 
 USUAL = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
-HELPERS = ("drives", "echo", "in_process", "network", "peer_programs", "wire")
+HELPERS = ("drives", "echo", "in_process", "network", "peer_programs", "untouched", "wire")
 
 
 def descriptions() -> dict[str, str]:

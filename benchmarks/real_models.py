@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -75,6 +76,16 @@ class Model(NamedTuple):
     options: str = ""
     classes: str = ""
     """The content of classes.txt."""
+
+    def find_target(self) -> str:
+        """The name on the hub, or the path of the file.  The package is not imported, so its dependencies may be missing."""
+        if self.target.startswith("hf://"):
+            return self.target
+        package, _, file = self.target.partition("/")
+        spec = find_spec(package)
+        if spec is None or spec.origin is None:
+            sys.exit(f"{self.name} is a file of the package {package}, which is missing; see --help")
+        return str((Path(spec.origin).parent / file).resolve())
 
 
 def our_class(ask: Ask, request: Any) -> list[Found]:
@@ -282,11 +293,11 @@ def makers_answers(pipeline: Pipeline, path: str, files: list[Path], folder: Pat
     return answers
 
 
-def examples(requests: list[dict[str, np.ndarray]]) -> dict[str, Any]:
+def examples(requests: list[dict[str, np.ndarray]], number: int = NUM_EXAMPLES) -> dict[str, Any]:
     """Some requests of the most frequent shapes.  An input without a batch axis is that of the first."""
     shapes = [str([value.shape for value in request.values()]) for request in requests]
     frequent = Counter(shapes).most_common(1)[0][0]
-    chosen = [request for request, shape in zip(requests, shapes, strict=True) if shape == frequent][:NUM_EXAMPLES]
+    chosen = [request for request, shape in zip(requests, shapes, strict=True) if shape == frequent][:number]
     return {
         name: np.concatenate([each[name] for each in chosen]) if first.shape[:1] == (1,) else first for name, first in chosen[0].items()
     }
@@ -330,10 +341,7 @@ def is_same(one: Found, other: Found) -> bool:
 
 def measure(model: Model, work: Path, inputs: Path) -> str:
     """The model's row of the table."""
-    target = model.target
-    if not target.startswith("hf://"):
-        package, _, file = target.partition("/")
-        target = str(Path(import_module(package).__path__[0], file).resolve())
+    target = model.find_target()
     folder = work / model.name
     files = sorted((inputs / model.inputs).iterdir())[: model.num_inputs]
     pipeline = model.pipeline(target.removeprefix("hf://"))
