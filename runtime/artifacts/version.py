@@ -15,7 +15,8 @@ NOT_IN_VERSION = frozenset({
     "largest_difference", "parameters", "origins", "notes", "warnings",
     "saved_time", "saved_traffic",
 })  # fmt: skip
-"""Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count."""
+"""Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count.
+Only older manifests have `mean_score`."""
 VERSION_DIGITS = 16
 
 

@@ -11,7 +11,9 @@ import numpy as np
 TOLERANCE = 1e-3
 """Largest relative difference of a faithful output.  Sums of float32 in another order differ by about 1e-6 to 1e-4."""
 SMALLEST_SCALE = 0.1
-"""Of a value near 0, which has the rounding errors of the larger values that it was computed from.  See `_find_scales`."""
+"""Of a channel whose values are all near 0.  They have the rounding errors of the larger values that they were computed from."""
+FEWEST_VALUES = 16
+"""Fewer values can be near 0 by chance."""
 
 Tensors = Sequence[np.ndarray]
 
@@ -57,8 +59,10 @@ def _find_scales(magnitudes: np.ndarray) -> np.ndarray:
 
     So a detector's confidences are compared with confidences, and not with the positions in pixels beside them.
     """
-    scales = mean = magnitudes.mean()
-    for axis in range(magnitudes.ndim):
+    scales = magnitudes.mean()
+    unit = min(scales, 1.0)
+    for axis, length in enumerate(magnitudes.shape):
         others = tuple(other for other in range(magnitudes.ndim) if other != axis)
-        scales = np.minimum(scales, magnitudes.mean(axis=others, keepdims=True))
-    return np.asarray(np.maximum(scales, SMALLEST_SCALE * min(mean, 1.0)) + np.finfo(np.float32).eps)
+        smallest = unit if magnitudes.size < FEWEST_VALUES * length else SMALLEST_SCALE * unit
+        scales = np.minimum(scales, magnitudes.mean(axis=others, keepdims=True).clip(smallest))
+    return np.asarray(scales + np.finfo(np.float32).eps)

@@ -105,11 +105,12 @@ def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
 def relative_accuracy(found: np.ndarray, expected: np.ndarray) -> float:
     """1 - the largest relative error of a value in the tensors [T, N]; 0 if it is negative.
 
-    An error is relative to the value plus its tensor's median magnitude, which counts up to 1.  So confidences count beside pixels.
+    An error is relative to the value plus the first decile of its tensor's magnitudes, which counts up to 1.  So confidences count
+    beside positions in pixels.
     """
     magnitudes = np.abs(expected)
-    usual = [[np.median(row[row > 0]) if row.any() else 0.0] for row in magnitudes]
-    errors = np.abs(found - expected) / (magnitudes + np.clip(usual, SMALLEST_VALUE, 1.0))
+    small = [[np.quantile(row[row > 0], 0.1, method="lower") if row.any() else 0.0] for row in magnitudes]
+    errors = np.abs(found - expected) / (magnitudes + np.clip(small, SMALLEST_VALUE, 1.0))
     return max(0.0, 1 - float(errors.max(initial=0)))
 
 

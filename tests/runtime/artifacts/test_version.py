@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import FORMAT, Manifest, PictureInput, SegmentFile, VariantInfo, parse_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.errors import UnknownModel
@@ -38,7 +39,9 @@ def test_measurements_and_hosts_do_not_count() -> None:
     measured = with_variant(stage_reference_s=(1.0, 2.0, 3.0), accuracy={"test": (0.5, 0.6)}, reconstruction_ssim=(1.0, 0.5, 0.2, 0.1))
     elsewhere = replace(measured, built_on="another", dataset="/another/folder", pictures=PictureInput(decode_s=0.1))
     assert elsewhere.version == TINY.version
-    assert {name for kind in (Manifest, VariantInfo, PictureInput) for name in kind.__struct_fields__} >= NOT_IN_VERSION
+    assert {name for kind in (Manifest, VariantInfo, PictureInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION - {
+        "mean_score"
+    }
 
 
 def test_a_new_field_counts_only_without_its_default() -> None:

@@ -6,15 +6,30 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, cosine_similarity, mean_iou, relative_accuracy
+from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
+from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, cosine_similarity, lowest_iou, relative_accuracy
 
 
-def test_mean_iou_by_hand() -> None:
-    """Class 0 has IoU 1/2 and class 1 has 2/3.  Class 2 is not expected, so it lowers only the IoU of the others."""
+def test_lowest_iou_by_hand() -> None:
+    """Class 0 has IoU 1/2 and class 1 has 2/3.  An invented class has 0."""
     expected = np.array([0, 0, 1, 1])
-    assert mean_iou(np.array([0, 1, 1, 1]), expected) == pytest.approx((1 / 2 + 2 / 3) / 2)
-    assert mean_iou(np.array([0, 2, 1, 1]), expected) == pytest.approx((1 / 2 + 1) / 2)
-    assert mean_iou(expected, expected) == 1
+    assert lowest_iou(np.array([0, 1, 1, 1]), expected) == 1 / 2
+    assert lowest_iou(np.array([0, 2, 1, 1]), expected) == 0
+    assert lowest_iou(expected, expected) == 1
+
+
+@pytest.mark.parametrize("shape", [(1, 84, 8400), (1, 5, 64), (1, 5, 1)])
+@pytest.mark.parametrize("axes", [(0, 1, 2), (0, 2, 1)])
+def test_zeroed_scores_count_beside_positions_in_pixels(shape: tuple[int, ...], axes: tuple[int, ...]) -> None:
+    """Both for an answer of unknown meaning, and in the comparison of cuts and providers."""
+    output = np.random.default_rng(0).uniform(0.01, 0.02, shape)
+    output[:, :4] *= 30_000
+    zeroed = output * (output > 1)
+    output, zeroed = output.transpose(axes), zeroed.transpose(axes)
+    kind = KINDS["tensors"]
+    assert kind.grade([zeroed], kind.summarise([output])) < 0.6
+    assert kind.is_right([1.01 * output], kind.summarise([output]))
+    assert difference_of([zeroed], [output]).relative > TOLERANCE > difference_of([1.0001 * output + 1e-5], [output]).relative
 
 
 def test_similarities_by_hand() -> None:
@@ -23,7 +38,7 @@ def test_similarities_by_hand() -> None:
     assert cosine_similarity(np.array([[6.0, 8.0], [1.0, 1.0]]), expected) == pytest.approx(0.5**0.5)
     assert cosine_similarity(-expected, expected) == 0
     assert relative_accuracy(np.array([[3.0, 3.0], [1.0, 0.0]]), expected) == pytest.approx(1 - 1 / 5)
-    assert relative_accuracy(3 * expected, expected) == 0
+    assert relative_accuracy(4 * expected, expected) == 0
 
 
 def test_classes_in_the_answer_are_a_map_or_sequence() -> None:
@@ -44,7 +59,7 @@ def test_answers_of_other_sizes_are_compared() -> None:
     kind = KINDS["tensors"]
     reference = kind.summarise([np.array([3.0, 4.0])])
     assert kind.grade([np.array([3.0])], reference) == pytest.approx(1 - 4 / 5)
-    assert kind.grade([np.empty((0, 3))], reference) == 0
+    assert kind.grade([np.empty((0, 3))], reference) == pytest.approx(1 - 4 / 5)
 
 
 @pytest.mark.parametrize("channels_last", [False, True])
@@ -67,11 +82,11 @@ def test_a_mask_has_one_channel() -> None:
 
 
 def test_sequences_are_compared_by_position() -> None:
-    """Nine of ten equal classes are enough, eight are not."""
+    """One other letter makes another text."""
     kind, classes = KINDS["sequence"], np.arange(10) % 4
     reference = kind.summarise([np.eye(4, dtype=np.float32)[classes][None]])
     assert reference.tolist() == classes.tolist()
-    for num_wrong, right in ((1, True), (2, False)):
+    for num_wrong, right in ((0, True), (1, False)):
         changed = np.where(np.arange(10) < num_wrong, 3 - classes, classes)
         assert kind.is_right([np.eye(4, dtype=np.float32)[changed][None]], reference) is right
 
@@ -83,7 +98,7 @@ def test_other_tensors_are_compared_by_value() -> None:
     reference = kind.summarise(answer)
     assert (reference.shape, reference.dtype) == ((2, MAX_VALUES), np.float32)
     assert kind.is_right([1.05 * answer[0], answer[1]], reference)
-    assert not kind.is_right([answer[0], 1.2 * answer[1]], reference)
+    assert not kind.is_right([answer[0], 1.3 * answer[1]], reference)
 
 
 def test_a_map_needs_positions() -> None:

@@ -23,9 +23,11 @@ def convolution(inputs: int, outputs: int, size: int = 3, groups: int = 1) -> nn
 
 
 def export(*layers: nn.Module) -> onnx.ModelProto:
-    """A first convolution with the layers behind it."""
+    """The layers between a first and a last convolution."""
     torch.manual_seed(0)
-    return export_graph(nn.Sequential(convolution(3, CHANNELS), *layers), torch.from_numpy(EXAMPLES[0][0]))
+    return export_graph(
+        nn.Sequential(convolution(3, CHANNELS), *layers, convolution(CHANNELS, CHANNELS, 1)), torch.from_numpy(EXAMPLES[0][0])
+    )
 
 
 def num_quantised(model: onnx.ModelProto) -> int:
@@ -35,7 +37,7 @@ def num_quantised(model: onnx.ModelProto) -> int:
     return sum(node.op_type == "Conv" and node.input[1] in restored for node in graph.node)
 
 
-def test_all_but_the_first_are_quantised() -> None:
+def test_all_but_the_first_and_the_last_are_quantised() -> None:
     assert num_quantised(export(*(convolution(CHANNELS, CHANNELS) for _ in range(3)))) == 3
 
 

@@ -93,11 +93,9 @@ def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> N
 
 
 @pytest.mark.slow
-def test_cuts_and_files_have_a_quarter_of_the_bytes(fp32: StagedGraph, quantised: StagedGraph) -> None:
-    """Token ids and masks keep their type."""
-    kinds = {"float32": "uint8", "int64": "int64"}
+def test_files_shrink_and_no_cut_is_clamped_to_the_sample(fp32: StagedGraph, quantised: StagedGraph) -> None:
     for cut in range(1, fp32.num_stages + 1):
-        assert [spec.dtype for spec in quantised.specs(cut)] == [kinds[spec.dtype] for spec in fp32.specs(cut)]
+        assert [spec.dtype for spec in quantised.specs(cut)] == [spec.dtype for spec in fp32.specs(cut)]
     weights = [sum(len(each.raw_data) for each in graph.model.graph.initializer) for graph in (fp32, quantised)]
     assert weights[1] < 0.4 * weights[0]
 
