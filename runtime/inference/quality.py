@@ -49,7 +49,10 @@ class Kind(NamedTuple):
 
     def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
-        return self.grade(answer, reference) >= self.right_from
+        try:
+            return self.grade(answer, reference) >= self.right_from
+        except InvalidInput:  # such as for a confidence above 1
+            return False
 
     def grade(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
         """The score of an answer's tensors.  `reference`: the summary of the expected answer."""

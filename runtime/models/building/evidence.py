@@ -233,10 +233,10 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
         try:
             cut, tensors, sent_share = _apply_codec(engine, choice, inputs, examples.sent(index)[0].nbytes)
             exit, outputs = _run_to_exit(engine, choice, cut, tensors)
+            found = kind.summarise(outputs)
         except InvalidInput:
             trials.append(_Trial(True, classes))
             continue
-        found = kind.summarise(outputs)
         score = kind.compare(found, expected)
         if manifest.answer == TENSORS:  # a summary has only some of the values
             score = min(score, 1 - difference_of(outputs, exact).relative)

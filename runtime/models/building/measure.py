@@ -47,19 +47,18 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitR
     ends = engine.manifest.exit_ends
     kind = kind_of(engine.manifest)
     reading = engine.manifest.reading
-    scores, entropies = np.zeros((2, len(ends), len(examples.labels)))
+    right, entropies = np.zeros((2, len(ends), len(examples.labels)))
 
     def answer_example(index: int) -> None:
         inputs = examples.inputs(index)
         for exit, end in enumerate(ends):
             answer = engine.run(variant, 0, end, exit, inputs)
-            scores[exit, index] = kind.grade(answer, examples.labels[index])
+            right[exit, index] = kind.is_right(answer, examples.labels[index])
             if engine.manifest.answer == CLASS:
                 entropies[exit, index] = normalised_entropy(reading.logits(answer[reading.outputs[0]].reshape(-1)))
 
     map_in_threads(answer_example, range(len(examples.labels)))
-    right = (scores >= kind.right_from).astype(np.uint8)
-    return ExitResults(correct=right, entropies=entropies)
+    return ExitResults(correct=right.astype(np.uint8), entropies=entropies)
 
 
 def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: float = MAX_EARLY_EXIT_LOSS) -> None:

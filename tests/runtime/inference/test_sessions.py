@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+import onnxruntime as ort
 import pytest
-from onnx import TensorProto, helper
+from onnx import TensorProto, helper, parser
 
-from drlctl.runtime.inference.sessions import Graph, open_session
+from drlctl.runtime.inference import sessions
+from drlctl.runtime.inference.providers import PROVIDERS
+from drlctl.runtime.inference.sessions import Graph, ProviderSession, open_session, rank_providers
 from drlctl.runtime.messages import TensorSpec
 
 
@@ -32,3 +36,44 @@ def test_a_graph_reads_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.chdir(folder)
     with pytest.raises(Exception, match=r"[Ee]xternal data|model_path"):
         open_session(graph_that_reads(location), "cpu")
+
+
+FAULTS = {
+    "rounding": lambda values: values * np.float32(1.00001),
+    "negation": np.negative,
+    "no scores": lambda values: values * (values > 1),
+    "NaN": lambda values: values * np.nan,
+}
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_provider_that_computes_wrongly_is_not_used(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str, is_exact: bool
+) -> None:
+    """Neither if the user names it, nor if it is the fastest.  The CPU stands in for the accelerator."""
+    cuda = PROVIDERS["cuda"].full_name
+    on_cpu = ort.InferenceSession
+
+    class Accelerated(on_cpu):
+        def get_providers(self) -> list[str]:
+            return [cuda]
+
+        def run(self, *arguments: Any) -> list[np.ndarray]:
+            return list(map(FAULTS[fault], super().run(*arguments)))
+
+    def open_stand_in(data: bytes, options: Any, providers: Any, **_: Any) -> Any:
+        return (Accelerated if cuda in str(providers) else on_cpu)(data, options, ["CPUExecutionProvider"])
+
+    monkeypatch.setattr(ort, "InferenceSession", open_stand_in)
+    monkeypatch.setattr(ort, "get_available_providers", lambda: [cuda, "CPUExecutionProvider"])
+    monkeypatch.setattr(sessions, "_load_cuda", lambda: None)
+    monkeypatch.setattr(sessions, "_computes", lambda *_: True)
+    monkeypatch.setattr(sessions, "_fastest_run_s", lambda session, _: 0.1 if isinstance(session, Accelerated) else 1.0)
+    boxes = np.full((1, 5, 64), 600, np.float32)
+    boxes[0, 4] = np.where(np.arange(64) < 2, 0.9, 0.01)
+    model = parser.parse_model('<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y) { y = Abs(x) }')
+    graph = Graph("net", model.SerializeToString(), {}, lambda: [boxes], is_exact=is_exact)
+    expected = "cuda" if fault == "rounding" else "cpu"
+    assert ProviderSession(graph, ("cuda", "cpu")).provider == rank_providers(graph)[0] == expected
+    assert ("cuda: its results differ from those of the CPU" in caplog.text) == (expected == "cpu")

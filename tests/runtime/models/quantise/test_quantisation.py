@@ -20,9 +20,9 @@ EXAMPLES = [[image] for image in IMAGES]
 
 
 def chain(*filters: np.ndarray, bias: np.ndarray | None = None, offset: float = -1.0) -> onnx.ModelProto:
-    """A normalisation, a first convolution that passes its 4 channels on, and the given ones, each with a ReLU.
+    """A normalisation, and the given convolutions, each with a ReLU, between two that pass their channels on and stay in float.
 
-    A filter with one input channel is a depthwise convolution.  `bias` is that of the last one.
+    A filter with one input channel is a depthwise convolution.  `bias` is that of the last given one.
     """
     arrays = {"gain": np.float32(1 / 64), "offset": np.float32(offset), "pass": np.eye(4, dtype=np.float32).reshape(4, 4, 1, 1)}
     nodes = [
@@ -42,7 +42,8 @@ def chain(*filters: np.ndarray, bias: np.ndarray | None = None, offset: float = 
             helper.make_node("Conv", inputs, [f"y{number}"], name=f"conv{number}", group=groups, pads=pads),
             helper.make_node("Relu", [f"y{number}"], [f"x{number + 1}"], name=f"relu{number}"),
         ]
-    nodes.append(helper.make_node("Identity", [f"x{len(filters)}"], ["result"], name="last"))
+    arrays["pass_again"] = np.eye(len(filters[-1]), dtype=np.float32)[:, :, None, None]
+    nodes.append(helper.make_node("Conv", [f"x{len(filters)}", "pass_again"], ["result"], name="last"))
     image = helper.make_tensor_value_info("image", TensorProto.UINT8, IMAGES.shape[1:])
     result = helper.make_tensor_value_info("result", TensorProto.FLOAT, [1, len(filters[-1]), SIDE, SIDE])
     tensors = [numpy_helper.from_array(np.asarray(array), name) for name, array in arrays.items()]

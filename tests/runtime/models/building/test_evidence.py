@@ -1,0 +1,214 @@
+"""Tests of the evidence for lossy choices, with poor samples and with variants that are broken on purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from onnx import numpy_helper
+from PIL import Image
+from scipy.stats import binomtest
+
+from drlctl.commands.model_text import print_added
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.artifacts.losses import find_techniques, name_choice
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.building import measure
+from drlctl.runtime.models.building.evidence import bound_share
+from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS
+from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.modelling.building import report
+from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
+
+BOTH = ("fp32", "int8")
+RED, BLUE = (255, 0, 0), (0, 0, 255)
+TRUNK = "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps = Relu(e)"
+"""Three maps: the excess of red over green, that of blue over green, and green."""
+TRUNK_WEIGHTS = {
+    "excess": np.float32([[1, -1, 0], [0, -1, 1], [0, 1, 0]])[:, :, None, None],
+    "same": EYE[:, :, None, None],
+    "again": EYE[:, :, None, None],
+}
+
+
+@pytest.fixture(autouse=True)
+def _times_are_measured_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(measure, "NUM_ROUNDS", 0)
+
+
+def draw(seed: int, lamp: tuple[int, int, int] | None = None) -> np.ndarray:
+    """Grey noise uint8 [16, 16, 3], perhaps with a lamp in its first quarter."""
+    pixels = np.random.default_rng(seed).integers(0, 256, (16, 16, 1), np.uint8).repeat(3, axis=2)
+    if lamp is not None:
+        pixels[:8, :8] = lamp
+    return pixels
+
+
+def add_with_pictures(file: Path, pictures: Sequence[np.ndarray], **options: Any) -> Engine:
+    (sample := file.parent / "sample").mkdir()
+    for number, pixels in enumerate(pictures):
+        Image.fromarray(pixels).save(sample / f"{number}.png")
+    return add(file, unlabelled=str(sample), variants=BOTH, **PLAIN, **options)
+
+
+def add_classifier(folder: Path, pictures: Sequence[np.ndarray]) -> Engine:
+    body = f"{TRUNK}  pooled = GlobalAveragePool(maps)  features = Flatten(pooled)  y = Gemm(features, head, bias)"
+    weights = {"head": np.diag(np.float32([40, 40, 0])), "bias": np.float32([0, 0, 4])}
+    file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
+    return add_with_pictures(file, pictures, classes=("red", "blue", "dark"))
+
+
+def add_detector(folder: Path, pictures: Sequence[np.ndarray], **options: Any) -> Engine:
+    """It has YOLOv8's output, with a box for each quarter.  One convolution computes both positions and confidences of red lamps."""
+    head = np.zeros((5, 3, 8, 8), np.float32)
+    head[4, 0] = 0.6 / 64
+    body = f"{TRUNK}  cells = Conv<strides = [8, 8]>(maps, head, bias)  y = Reshape(cells, flat)"
+    weights = {"head": head, "bias": np.float32([600, 600, 300, 300, 0]), "flat": np.int64([1, 5, 4])}
+    file = write(folder, f"(float[1,3,16,16] x) => (float[1,5,4] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
+    return add_with_pictures(file, pictures, **options)
+
+
+@pytest.fixture
+def break_int8(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Makes `int8` the exact graph with another value at an index of one weight."""
+
+    def start(name: str, index: int | tuple[int, int], value: float) -> None:
+        def convert(graph: StagedGraph, _calibration: object) -> StagedGraph:
+            model = deepcopy(graph.model)
+            (tensor,) = (each for each in model.graph.initializer if each.name == name)
+            values = numpy_helper.to_array(tensor).copy()
+            values[index] = value
+            tensor.CopyFrom(numpy_helper.from_array(values, name))
+            return graph.with_model(model, graph.cuts)
+
+        monkeypatch.setitem(VARIANTS, "int8", convert)
+
+    return start
+
+
+def find_model(folder: Path) -> Path:
+    return next(folder.rglob("manifest.json")).parent
+
+
+def list_choices(folder: Path, *settings: str) -> set[str]:
+    """The lossy choices of the default policy for the model that was added in this folder."""
+    manifest = Engine(find_model(folder)).manifest
+    bundle = generalist_bundle(find_model(folder), load_scenario("local", settings=settings))
+    return {name_choice(find_techniques(manifest, each)) for each in bundle.manifest.cost_model.decisions} - {""}
+
+
+@pytest.mark.parametrize(("num_changed", "num_examples"), [(0, 10), (0, 298), (0, 299), (3, 100), (7, 7)])
+def test_the_bound_is_that_of_scipys_binomial_test(num_changed: int, num_examples: int) -> None:
+    expected = binomtest(num_changed, num_examples, alternative="less").proportion_ci().high
+    assert 0 <= bound_share(num_changed, num_examples) - expected < 0.001
+
+
+def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(90) for lamp in (RED, BLUE, None)])
+    evidence = engine.manifest.evidence["int8"]
+    assert evidence.num_changed == 0
+    assert evidence.num_examples == 270 - 270 // 6, "the calibration has seen a sixth"
+    assert 3 / 90 < evidence.bound < 0.05
+    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
+    (setting,) = (word for word in capsys.readouterr().out.split() if word.startswith("workload.max_changed_answers"))
+    assert list_choices(tmp_path, setting)
+    assert not list_choices(tmp_path, "workload.max_changed_answers=0.03")
+    assert not list_choices(tmp_path)
+
+
+def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_int8: Callable[..., None]) -> None:
+    break_int8("head", 1, 0)
+    pictures = [draw(seed, lamp) for lamp, count in ((RED, 150), (None, 150), (BLUE, 16)) for seed in range(count)]
+    evidence = add_classifier(tmp_path, pictures).manifest.evidence["int8"]
+    assert 0 < evidence.num_changed < 0.07 * evidence.num_examples
+    assert (evidence.bound, evidence.worst_class) == (1, f"blue: {evidence.num_changed} of {evidence.num_changed}")
+    assert not any("int8" in choice for choice in list_choices(tmp_path, "workload.max_changed_answers=0.5"))
+
+
+def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
+    engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
+    assert "2 of 3 classes" in engine.manifest.evidence["int8"].lack
+    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    assert list_choices(tmp_path, 'workload.allow_lossy=["int8"]') == {"int8"}
+    assert list_choices(tmp_path, 'workload.allow_lossy=["jpeg90/2"]') == {"jpeg90/2"}
+    for number, lamp in enumerate((RED, BLUE)):
+        assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
+
+
+def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    originals = [draw(seed, lamp).clip(30) for seed in range(4) for lamp in (RED, BLUE, None)]
+    copies = [np.uint8(rng.uniform(0.7, 0.98) * pixels + rng.uniform(0, 4, pixels.shape)) for pixels in originals * 10]
+    assert all(evidence.lack and evidence.bound == 1 for evidence in add_classifier(tmp_path, copies).manifest.evidence.values())
+
+
+def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
+    assert engine.manifest.evidence["int8"].num_examples == 0
+    assert not list_choices(tmp_path)
+    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
+    printed = capsys.readouterr().out
+    assert "not enough evidence" in printed
+    assert "100.0%" not in printed
+    assert "max_changed_answers" not in printed
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_trusted"), [(("bias", 4, 0), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
+)
+def test_a_detector_may_neither_lose_objects_nor_invent_them(
+    tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
+) -> None:
+    break_int8(*fault)
+    engine = add_detector(tmp_path, [draw(seed, lamp) for seed in range(30) for lamp in (RED, None)], boxes="yolov8", classes=("lamp",))
+    evidence = engine.manifest.evidence["int8"]
+    assert not evidence.lack
+    assert (evidence.bound < 0.2) == is_trusted
+
+
+def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
+    engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
+    assert engine.manifest.evidence["int8"].lack, "a constant would give all answers of this sample"
+    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    for outputs in answers(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
+        assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
+
+
+@pytest.mark.parametrize(("gain", "num_changed"), [(0.0101, 0), (0.0, 50)])
+def test_small_values_count_in_an_output_of_unknown_meaning(
+    tmp_path: Path, break_int8: Callable[..., None], gain: float, num_changed: int
+) -> None:
+    break_int8("gain", (7, 7), gain)
+    text = "(float[1,8] x) => (float[1,8] y) { a = MatMul(x, same)  b = Abs(a)  y = MatMul(b, gain) }"
+    file = write(tmp_path, text, same=np.eye(8, dtype=np.float32), gain=np.diag(np.float32([600] * 7 + [0.01])))
+    sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, 8), np.float32))
+    evidence = add(file, unlabelled=sample, variants=BOTH, answer="tensors").manifest.evidence["int8"]
+    assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
+
+
+def test_a_variant_that_gives_nan_is_left_out(tmp_path: Path, break_int8: Callable[..., None]) -> None:
+    break_int8("bias", 0, np.nan)
+    manifest = add_classifier(tmp_path, [draw(0)]).manifest
+    assert list(manifest.variants) == ["fp32"]
+    assert any("no int8 variant, because it fails on an example" in note for note in manifest.notes)
+
+
+def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Engine.run
+
+    def lose_tensors(engine: Engine, variant: str, start: int, stop: int, exit: int | None, tensors: Any) -> list[np.ndarray]:
+        outputs = run(engine, variant, start, stop, exit, tensors)
+        return [np.zeros_like(each) for each in outputs] if variant == "int8" and exit is None else outputs
+
+    monkeypatch.setattr(Engine, "run", lose_tensors)
+    manifest = add_classifier(tmp_path, [draw(0, RED)]).manifest
+    assert list(manifest.variants) == ["fp32"]
+    assert any("change its answer" in note for note in manifest.notes)
