@@ -205,7 +205,7 @@ def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any
 # ---------------------------------------------------------------- answers
 
 
-def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, classes: Sequence[str] = ()) -> EncodedOutputs:
+def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, manifest: Manifest) -> EncodedOutputs:
     """The outputs that the request wants; without one, all in JSON.  Raises InvalidInput for a classification of texts."""
     all_binary = request is not None and (request.parameters or {}).get("binary_data_output") is True
     encoded = EncodedOutputs([], [])
@@ -213,7 +213,10 @@ def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest 
         parameters = wanted.parameters or _OutputParameters()
         tensor = tensors[wanted.name]
         if parameters.classification:
-            tensor = _classification(tensor, parameters.classification, classes)
+            reading = manifest.reading
+            if reading.is_binary and wanted.name == manifest.output_names[reading.outputs[0]]:
+                tensor = reading.expand_scores(tensor.reshape(-1, 1))
+            tensor = _classification(tensor, parameters.classification, manifest.classes)
         datatype = BYTES if tensor.dtype.kind == "U" else _NAMES[tensor.dtype.name]
         described: dict[str, object] = {"name": wanted.name, "datatype": datatype, "shape": tensor.shape}
         if all_binary if parameters.binary_data is None else parameters.binary_data:

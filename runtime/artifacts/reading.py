@@ -19,6 +19,8 @@ LOGITS = "logits"
 PROBABILITIES = "probabilities"
 MIN_LABEL_PROBABILITY = 0.5
 """Of several labels, those count that are more likely than not."""
+BINARY_TO_PAIR = {LOGITS: ((-0.5, 0.5), (0, 0)), PROBABILITIES: ((-1, 1), (1, 0))}
+"""Gain and offset that turn the single score of a binary classifier into one for each class."""
 
 
 class Reading(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,22 +36,40 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     """Less likely objects are left out.  Source of this default and the next: Ultralytics, `conf` and `iou` of `predict`."""
     max_overlap: Fraction = 0.7
     """Of two objects of a class with a larger IoU, only the more likely one counts."""
+    is_binary: bool = False
+    """Whether a classifier returns a single score for its two classes, that of the second."""
+
+    def expand_scores(self, scores: np.ndarray) -> np.ndarray:
+        """The model's scores [..., C], or [..., 1] if it is binary -> a score for each class, float64 [..., C].
+
+        A probability p becomes (1 - p, p).  A logit z becomes (-z / 2, z / 2), whose softmax ends with the sigmoid of z.
+        """
+        values = scores.astype(np.float64)
+        if not self.is_binary:
+            return values
+        gain, offset = BINARY_TO_PAIR[self.scores]
+        return values * gain + offset
+
+    def choose_class(self, scores: np.ndarray) -> np.ndarray:
+        """The model's scores [..., C], or [..., 1] if it is binary -> the most likely class, int64 [...]."""
+        return np.asarray(self.expand_scores(scores).argmax(axis=-1))
 
     def logits(self, scores: np.ndarray) -> np.ndarray:
         """Scores [..., C] of classes that exclude each other -> finite logits, float64 [..., C]."""
-        values = scores.astype(np.float64)
+        values = self.expand_scores(scores)
         return np.maximum(values, -1e300) if self.scores == LOGITS else np.log(np.maximum(values, 1e-300))
 
     def probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
+        values = self.expand_scores(scores)
         if self.scores == PROBABILITIES:
-            return scores.astype(np.float64)
-        return sigmoid(scores) if kind == LABELS else softmax(scores)
+            return values
+        return sigmoid(values) if kind == LABELS else softmax(values)
 
 
 def softmax(logits: np.ndarray) -> np.ndarray:
     """Logits [..., C] -> probabilities with the sum 1, float64 [..., C], without overflow."""
-    exponentials = np.exp(logits.astype(np.float64) - logits.max(axis=-1, keepdims=True))
+    exponentials = np.exp(logits.astype(np.float64, copy=False) - logits.max(axis=-1, keepdims=True))
     return exponentials / exponentials.sum(axis=-1, keepdims=True)
 
 

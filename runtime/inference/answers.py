@@ -50,7 +50,9 @@ def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np
     if manifest.answer not in (CLASS, LABELS) or not manifest.classes:
         return None
     scores = outputs[manifest.reading.outputs[0]]
-    return manifest.reading.probabilities(scores.reshape(-1), manifest.answer) if scores.size == len(manifest.classes) else None
+    if scores.size != (1 if manifest.reading.is_binary else len(manifest.classes)):
+        return None
+    return manifest.reading.probabilities(scores.reshape(-1), manifest.answer)
 
 
 def best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:

@@ -124,6 +124,8 @@ def _check_trainable(spec: ModelSpec, answer: str) -> None:
         raise InvalidModel(
             f"a job trains classifiers, and the answer of {spec.name} is {answer!r}; if it is one, add it with --answer class"
         )
+    if spec.reading.is_binary:
+        raise InvalidModel(f"a job needs a score for each class, and {spec.name} has one for both; give its last layer two outputs")
     if spec.further_inputs:
         raise InvalidModel(f"a job trains networks with one input, and {spec.name} has {', '.join(spec.inputs)}")
 

@@ -221,7 +221,7 @@ def _file_response(answer: Answer, manifest: Manifest) -> Response:
 
 
 def _tensor_response(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
-    outputs = encode_outputs(answer.tensors, asked, manifest.classes)
+    outputs = encode_outputs(answer.tensors, asked, manifest)
     warning = {"warning": answer.outcome.message} if answer.outcome.status != "ok" else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
     described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": how_computed(answer) | warning}

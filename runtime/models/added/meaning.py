@@ -3,6 +3,7 @@
 An output stays a plain tensor unless a setting, the graph or one of these assumptions applies:
 
     a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is a picture
+    binary    the only output is one number, and it comes from a sigmoid, or the data have labels, or two classes are named
     boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
     logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
 """
@@ -36,7 +37,7 @@ class TrialRun(NamedTuple):
     outputs: Mapping[str, np.ndarray]
     """For one example."""
     last_operators: Mapping[str, str]
-    """Name of an output -> the last operator that changes its values.  Empty for a PyTorch module."""
+    """Name of an output -> the last operator that changes its values.  For a PyTorch module, empty unless it returns a single number."""
     size: Size | None
     """Of its pictures; None if its input is something else."""
     has_labels: bool
@@ -82,6 +83,11 @@ def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
         return Source(UNKNOWN, Settings(answer=TENSORS))
     last = seen.last_operators.get(name, "")
+    if seen.outputs[name].size == 1:
+        if len(known.classes or ()) == 2 or (last == "Sigmoid" and not known.classes):
+            return Source(ASSUMED, Settings(answer=CLASS))
+        if last != "Sigmoid":
+            return Source(UNKNOWN, Settings(answer=TENSORS))
     if last in _NORMALISING or last.endswith("Classifier"):
         return Source(GRAPH, Settings(answer=CLASS))
     if last == "Sigmoid":
@@ -97,16 +103,17 @@ def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 
 
 def _scores_name(known: Settings, seen: TrialRun) -> str | None:
-    """The output that is named, or else the only one that can have a score for each class."""
+    """The output that is named, or else the only one that can have a score for each class, or else the only single score."""
     names = [known.output] if known.output else list(seen.outputs)
-    least = 1 if known.answer == LABELS else 2
-    fitting = [name for name in names if _is_row(list(seen.outputs.values())[_index(name, seen)], least)]
+    rows = [name for name in names if _is_row(list(seen.outputs.values())[_index(name, seen)])]
+    fitting = [name for name in rows if seen.outputs[name].size > 1] or rows
     return fitting[0] if len(fitting) == 1 else None
 
 
-def _is_row(tensor: np.ndarray, least: int) -> bool:
-    """Whether a tensor has floats [1, C], [C] or [1, C, 1, 1] with C >= `least`."""
-    return tensor.dtype.kind == "f" and tensor.size >= least and tensor.shape in {(tensor.size,), (1, tensor.size), (1, tensor.size, 1, 1)}
+def _is_row(tensor: np.ndarray) -> bool:
+    """Whether a tensor has floats [1, C], [C] or [1, C, 1, 1], or is a single float."""
+    size = tensor.size
+    return tensor.dtype.kind == "f" and size > 0 and tensor.shape in {(), (size,), (1, size), (1, size, 1, 1)}
 
 
 def _with_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
@@ -118,16 +125,18 @@ def _with_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], R
             " --exits if they are exits; for another kind of network, give --answer tensors and data without labels"
         )
     scores = seen.outputs[name]
-    if known.classes and len(known.classes) != scores.size:
+    is_binary = scores.size == 1 and known.answer == CLASS
+    if known.classes and len(known.classes) != (2 if is_binary else scores.size):
         raise InvalidModel(
-            f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes"
+            f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes,"
+            " or two for the single output of a binary classifier"
         )
     if seen.last_operators.get(name) in ("Softmax", "Sigmoid"):
         sources = [sources[0], Source(GRAPH, Settings(scores=PROBABILITIES)), *sources[1:]]
     elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
         sources = [sources[0], Source("their sum of 1", Settings(scores=PROBABILITIES)), *sources[1:]]
     sources = [*sources, Source(GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED, Settings(scores=LOGITS))]
-    return sources, _reading(merge(sources)[0], [_index(name, seen)])
+    return sources, msgspec.structs.replace(_reading(merge(sources)[0], [_index(name, seen)]), is_binary=is_binary)
 
 
 # ----------------------------------------------------------------

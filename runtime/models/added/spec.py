@@ -322,8 +322,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     """The types of the network's outputs, and its trial run.  Of exits, only the last one counts."""
     inputs = OwnInputs(spec).convert(example)
     if network.model is None:
-        outputs = _torch().outputs_for(spec, inputs)
-        last = {}
+        outputs, last = _torch().try_module(spec, inputs)
         types = tuple(TensorType(name=name, dtype=spec_of(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
     else:
         types = tuple(map(onnx_file.tensor_type, onnx_file.without_maps(network.model).graph.output))
@@ -332,7 +331,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     for tensors in (example, list(outputs.values())):
         check_fits(tensors)
     if spec.has_exits:
-        kinds = {(tensor.shape, last.get(name) == "Softmax") for name, tensor in outputs.items()}
+        kinds = {(tensor.shape, last.get(name) in ("Softmax", "Sigmoid")) for name, tensor in outputs.items()}
         if len(outputs) < 2 or len(kinds) > 1:
             shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
             raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
@@ -351,7 +350,7 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
         return []
     folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
     known, origins = merge(sources)
-    count = list(seen.outputs.values())[reading.outputs[0]].size
+    count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
         return [] if known.classes else [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
     if known.classes and (origins["classes"] == OPTION or len(folders) != count or not set(folders).isdisjoint(known.classes)):

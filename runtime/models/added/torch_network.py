@@ -6,9 +6,11 @@ import inspect
 from collections.abc import Sequence
 
 import numpy as np
+import torch
 from torch import nn
 
-from drlctl.runtime.models.learn.export import in_pytorch
+from drlctl.runtime.models.graph.onnx_file import last_operators
+from drlctl.runtime.models.learn.export import export_graph, in_pytorch
 from drlctl.runtime.models.learn.trained_network import own_network
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
@@ -18,9 +20,17 @@ def argument_names(spec: ModelSpec) -> list[str]:
     return list(inspect.signature(own_network(spec).forward).parameters)
 
 
-def outputs_for(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-    """The network's outputs by name."""
-    return in_pytorch(own_network(spec))(inputs)
+def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str, np.ndarray], dict[str, str]]:
+    """The network's outputs by name, and their last operators if one of them is a single number.
+
+    Only the exported graph shows whether such a number is a probability.  Several scores show that by their sum.
+    """
+    network = own_network(spec)
+    outputs = in_pytorch(network)(inputs)
+    if all(tensor.size != 1 for tensor in outputs.values()):
+        return outputs, {}
+    model = export_graph(network, list(map(torch.tensor, inputs)), keeps_names=False)
+    return outputs, dict(zip(outputs, last_operators(model).values(), strict=False))
 
 
 def count_convolutions(spec: ModelSpec) -> int:

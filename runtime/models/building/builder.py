@@ -101,7 +101,7 @@ def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
 def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
     """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
     outputs = original.answer(splits["train"].inputs(0))
-    scores = outputs[spec.reading.outputs[0]]
+    scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
     answer = spec.answer or (CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
     if spec.own_inputs and answer in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))

@@ -21,7 +21,7 @@ from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.examples import MAX_SAMPLE, SPLITS, Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo, load_manifest, read_stored, segment_key
-from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
+from drlctl.runtime.artifacts.reading import BINARY_TO_PAIR, CLASS, PROBABILITIES
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
@@ -167,6 +167,11 @@ def _adapt(model: onnx.ModelProto, manifest: Manifest, given: TensorSpec) -> Non
         _take_pictures(graph, manifest, given, opset)
     steps = _Steps(graph, graph.output[manifest.reading.outputs[0]].name, len(graph.node))
     steps.add("Cast", to=onnx.TensorProto.FLOAT)
+    if manifest.reading.is_binary:
+        gain, offset = np.array(BINARY_TO_PAIR[manifest.reading.scores], np.float32)
+        steps.add("Reshape", np.array([-1, 1]))
+        steps.add("Mul", gain)
+        steps.add("Add", offset)
     if manifest.reading.scores == PROBABILITIES:
         steps.add("Clip", np.array(np.finfo(np.float32).tiny))
         steps.add("Log")

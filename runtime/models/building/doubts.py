@@ -25,7 +25,7 @@ def doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) ->
             " --answer labels if several can be right"
         )
     if labels is not None and len(set(labels.tolist())) > 1:
-        found += _about_accuracy(manifest, scores.argmax(axis=1), labels)
+        found += _about_accuracy(manifest, manifest.reading.choose_class(scores), labels)
     return found
 
 

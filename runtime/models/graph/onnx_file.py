@@ -121,15 +121,14 @@ def tensor_type(value: onnx.ValueInfoProto) -> TensorType:
 
 
 def last_operators(model: onnx.ModelProto) -> dict[str, str]:
-    """Name of an output -> the last operator that changes its values."""
+    """Name of an output -> the last operator that changes its values; empty if none does."""
     producers = {name: node for node in model.graph.node for name in node.output}
     found = {}
     for value in model.graph.output:
         node = producers.get(value.name)
         while node is not None and node.op_type in _KEEPS_VALUES:
             node = producers.get(node.input[0])
-        if node is not None:
-            found[value.name] = node.op_type
+        found[value.name] = node.op_type if node else ""
     return found
 
 
