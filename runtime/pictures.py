@@ -83,6 +83,10 @@ def find_all_pictures(folder: Path) -> list[Path]:
     return found
 
 
+MAX_MEAN_OR_STD = 4
+"""Relative to the value of white.  A true mean or deviation is below 1, and one that is meant for 0..255 is mostly above 50."""
+
+
 class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The preprocessing of pictures for a network: how they get the size of its input, and which values it expects."""
 
@@ -117,8 +121,15 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the interpolation averages over all pixels when it shrinks a picture."""
         return self.interpolation not in ("nearest", "opencv")
 
-    def check_channels(self, channels: int) -> None:
-        """Raise InvalidConfig unless mean and std fit pictures with so many channels."""
+    def check_normalisation(self, channels: int) -> None:
+        """Raise InvalidConfig unless mean and std fit the scale, and pictures with so many channels."""
+        white = 255 * self.scale
+        for number in map(abs, self.mean + self.std):
+            if number > MAX_MEAN_OR_STD * white or 0 < number < 1 <= self.scale:
+                raise InvalidConfig(
+                    f"the mean {self.mean} and the std {self.std} do not fit values of 0 to {white:g}; give --mean and --std for that"
+                    " range, or add the model with another --scale: 1 for 0 to 255, 0.00392157 for 0 to 1"
+                )
         if not {len(self.mean), len(self.std)} <= {1, channels}:
             raise InvalidConfig(f"the network's pictures have {channels} channels, got the mean {self.mean} and the std {self.std}")
 

@@ -15,7 +15,7 @@ from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
-from drlctl.runtime.pictures import IMAGENET, PictureSpec
+from drlctl.runtime.pictures import IMAGENET, MAX_MEAN_OR_STD, PictureSpec
 
 PICTURE_SIDE = 224
 OTHER_LENGTH = 64
@@ -116,8 +116,11 @@ def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple
 def assumed_pictures(known: Settings, channels: int) -> list[Source]:
     """The preprocessing that is assumed where no source says it.  Only a classifier's or an embedding's pictures are cropped."""
     family = _FAMILIES.get(known.boxes or "", Settings()) if known.answer == BOXES else Settings()
-    is_imagenet = channels == 3 and known.scale in (None, IMAGENET.scale)
-    usual = IMAGENET if is_imagenet else PictureSpec()
+    usual = PictureSpec()
+    if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:  # for levels of 0..255, as in Caffe and OpenMMLab
+        usual = PictureSpec(scale=1.0)
+    elif channels == 3 and known.scale in (None, IMAGENET.scale):
+        usual = IMAGENET
     order = -1 if known.colours == "bgr" else 1
     fit = "crop" if known.answer in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
@@ -148,7 +151,7 @@ def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureS
         pictures = msgspec.convert(values, PictureSpec)
     except msgspec.ValidationError as exc:
         raise InvalidConfig(f"a setting of the pictures is invalid: {exc}; `drlctl models add --help` has the choices") from exc
-    pictures.check_channels(channels)
+    pictures.check_normalisation(channels)
     return pictures
 
 

@@ -1,4 +1,4 @@
-"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of Ultralytics.
+"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of an ONNX file.
 
 If drlctl cannot reproduce a step of the maker's preprocessing, the nearest settings have the origin ASSUMED, or are left out.
 """
@@ -38,7 +38,7 @@ def published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list
 
     Raises InvalidModel for a value of the wrong type.  A `config.json` of another program is ignored.
     """
-    sources = _ultralytics(metadata)
+    sources = _ultralytics(metadata) or _find_class_names(metadata)
     if folder is not None:
         config = read_config(folder)
         if (folder / PREPROCESSOR).is_file():
@@ -81,8 +81,10 @@ def _checked(content: object, kind: type[T], place: object) -> T:
         raise InvalidModel(f"{place} has an invalid value: {exc}; correct or remove it") from exc
 
 
-def _names(labels: Mapping[int, str]) -> tuple[str, ...] | None:
+def _names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
     """Names in the order of their numbers.  None if the numbers have gaps, or the names are the placeholders of transformers."""
+    if isinstance(labels, list):
+        labels = dict(enumerate(labels))
     if sorted(labels) != list(range(len(labels))) or all(name == f"LABEL_{number}" for number, name in labels.items()):
         return None
     return tuple(labels[number] for number in range(len(labels)))
@@ -294,8 +296,7 @@ def _timm(config: _Timm) -> list[Source]:
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
     rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, answer="tensors")
     if config.num_classes > 1:
-        labels = config.label_names if isinstance(config.label_names, dict) else dict(enumerate(config.label_names))
-        rest = replace(rest, answer="class", scores="logits", classes=_names(labels) or _imagenet_names(config))
+        rest = replace(rest, answer="class", scores="logits", classes=_names(config.label_names) or _imagenet_names(config))
     return [geometry, Source(CONFIG, rest)]
 
 
@@ -312,7 +313,26 @@ def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
 
 
 # ----------------------------------------------------------------
-# Ultralytics: metadata of the ONNX file
+# Metadata of the ONNX file
+
+_NAMES_KEY = re.compile(r"((class|label)[_ -]?)?(names|labels)|classes|categories|id2label|idx_to_class", re.IGNORECASE)
+_NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)
+"""The errors of `ast.literal_eval`."""
+
+
+def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
+    """The names under the usual keys: a list or a map from numbers, in JSON or Python, or names between commas or on lines."""
+    sources = []
+    for key in filter(_NAMES_KEY.fullmatch, metadata):
+        text = metadata[key].strip()
+        try:
+            names = msgspec.convert(ast.literal_eval(text), list[str] | dict[int, str], str_keys=True)
+        except (*_NO_LITERAL, msgspec.ValidationError):
+            if text.startswith(("[", "{")):
+                raise InvalidModel(f"{key!r} in the metadata must list names of classes, got {text[:40]!r}; correct or remove it") from None
+            names = [name.strip() for name in text.split("\n" if "\n" in text else ",")]
+        sources.append(Source("the metadata", Settings(classes=_names(names))))
+    return sources
 
 
 def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
@@ -326,7 +346,7 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
             return _checked(ast.literal_eval(metadata.get(key, default)), kind, place)
         except InvalidModel:
             raise
-        except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError) as exc:
+        except _NO_LITERAL as exc:
             raise InvalidModel(f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model again") from exc
 
     size = entry("imgsz", tuple[Side, Side])

@@ -6,6 +6,7 @@ An ONNX file needs no torch.
 from __future__ import annotations
 
 import re
+import reprlib
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
@@ -302,6 +303,12 @@ def _with_meaning(
     types, seen = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
     in_file = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
+    declared = merge(network.published)[0].classes
+    if _are_names(declared) and in_file.settings.classes not in (None, declared) and not given.settings.classes:
+        raise InvalidDataset(
+            f"`classes` in {data.source} differ from the network's own, {reprlib.repr(declared)}; number the labels in that order"
+            " and leave `classes` out, or rename the outputs with --classes"
+        )
     warnings: tuple[str, ...] = ()
     try:
         sources, reading = find_meaning(given, [in_file, *network.published], seen)
@@ -341,7 +348,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
 
 
 def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
-    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names that they have.
+    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names.
 
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
     """
@@ -353,7 +360,7 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
     count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
         return [] if known.classes else [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
-    if known.classes and (origins["classes"] == OPTION or len(folders) != count or not set(folders).isdisjoint(known.classes)):
+    if known.classes and (origins["classes"] == OPTION or _are_names(known.classes) or set(folders) <= set(known.classes)):
         return []
     if len(folders) != count:
         raise InvalidModel(
@@ -361,6 +368,11 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
             " without labels (--unlabelled), or train a new last layer with `drlctl models build`"
         )
     return [Source(ASSUMED, Settings(classes=folders))]
+
+
+def _are_names(classes: Sequence[str] | None) -> bool:
+    """Whether classes have more than the numbers that converters write if they know no names."""
+    return not all(map(str.isdecimal, classes or ()))
 
 
 def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:

@@ -68,7 +68,7 @@ def _for_photographs(spec: ModelSpec, options: ModelOptions) -> ModelSpec:
     given = options.settings
     resize = given.resize or (round(max(shape[2:]) * PRETRAINED_FRAME) if options.weights else 0)
     pictures = PictureSpec(resize=resize, mean=given.mean or usual.mean, std=given.std or usual.std)
-    pictures.check_channels(shape[1])
+    pictures.check_normalisation(shape[1])
     return replace(
         spec,
         arguments=spec.arguments if options.weights else _arguments(spec, shape, len(classes)),
